@@ -3,10 +3,12 @@
 import random
 import shutil
 from array import array
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
+from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -24,11 +26,12 @@ from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.results import Result
 from sheepdog_store_packs import oid_filter
+from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.reclaim import SOON_MAX
 
-from .helpers import BLOCK, create, key, open_plugin, stored_blocks, thin_store
+from .helpers import BLOCK, create, key, open_plugin, snapshot, stored_blocks, thin_store
 
 SIZE = 16 * BLOCK
 DATA = b"d" * BLOCK
@@ -235,3 +238,53 @@ def test_entries_wait_while_the_marks_cannot_be_flushed(node, tmp_path):
     node.store.sync(keys)
 
     assert tail_after_a_crash(node, tmp_path / "replay") == {one.oid for one in keys[1:]}
+
+
+def revive(store, one):
+    store.revive(one, 3)
+    store.sync_stale()
+
+
+UNLOGGED = {
+    "create": lambda store, one: create(store, one, DATA * 16, durable=True),
+    "batch": lambda store, one: store.create_many([NewShard(one, SIZE, [(0, DATA * 16)])], {one}, durable=True),
+    "revive": revive,
+}
+
+
+@pytest.mark.parametrize("moment", ["during its commit", "after its commit has failed"])
+@pytest.mark.parametrize("way", UNLOGGED)
+def test_no_entry_depends_on_a_replica_that_is_not_committed(node, tmp_path, monkeypatch, way, moment):
+    """Recovery makes a replica past the log. If a crash undid that, a replay would skip its copies and writes."""
+    create(node.store, key(1), DATA * 16, durable=True)
+    node.store.retire(key(1), 3)
+    node.store.sync_stale()
+    written = key(2) if moment == "during its commit" else key(1)
+
+    def write_and_crash():
+        node.store.write(written, b"new", offset_bytes=0, durable=True)
+        shutil.copytree(tmp_path / "node", tmp_path / "crashed", ignore=shutil.ignore_patterns("reserve"))
+
+    def commit(disk):
+        monkeypatch.undo()
+        if written == key(2):
+            snapshot(node.store, key(1), key(2))
+            write_and_crash()
+        raise StoreFull("no space")
+
+    monkeypatch.setattr(PackDisk, "commit", commit)
+    with pytest.raises(StoreFull):
+        UNLOGGED[way](node.store, key(1))
+    if written == key(1):
+        write_and_crash()
+
+    with closing(Node(tmp_path / "crashed")) as again:
+        assert get(again.store, written) == b"new" + (DATA * 16)[3:]
+
+
+def test_a_committed_revival_needs_no_further_flush(node):
+    """The node remembers nothing for each revived replica."""
+    node.store.retire(key(999), 3)
+    revive(node.store, key(999))
+
+    assert not node.store.log.count_unlogged([key(999)])

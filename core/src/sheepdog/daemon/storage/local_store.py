@@ -98,7 +98,8 @@ class LocalStore(ObjectStore):
         engine, keys = self.engine, [one.key for one in shards]
         if isinstance(engine, ShardBatches) and self.checksums is not None and self.small_writes is not None:
             self.small_writes.void_all(keys)
-            self.checksums.create_many(engine, shards, vouched)
+            with self.small_writes.making(keys):
+                self.checksums.create_many(engine, shards, vouched)
             return
         flushes_once = durable and self.commits is not None
         try:
@@ -115,6 +116,9 @@ class LocalStore(ObjectStore):
         finally:
             if flushes_once:
                 self.sync(keys)
+
+    def sync_stale(self) -> None:
+        (self.small_writes or self.engine).sync_stale()
 
     def files_to_flush(self, keys: Sequence[ShardKey]) -> int:
         """How many of these shards ``sync`` would flush one by one, instead of with one append to the log."""
@@ -179,7 +183,6 @@ class LocalStore(ObjectStore):
     stored_digest = _by("engine", ObjectStore.stored_digest)
     drop_stale = _by("engine", ObjectStore.drop_stale)
     drop_many_stale = _by("engine", ObjectStore.drop_many_stale)
-    sync_stale = _by("engine", ObjectStore.sync_stale)
     release = _by("engine", ObjectStore.release)
     reserved = _by("engine", ObjectStore.reserved)
     unshared = _by("engine", ObjectStore.unshared)

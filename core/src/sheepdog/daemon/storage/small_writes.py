@@ -29,7 +29,8 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from sheepdog.contracts.incoming import Incoming
@@ -168,6 +169,9 @@ class SmallWrites(StripLog):
         self._past_lock = threading.Lock()  # held for moments
         self._past_log: dict[ShardKey, object] = {}
         """The replicas with changes that are neither logged nor flushed, each with a token of its last change."""
+        self._making: set[ShardKey] = set()
+        self._revived: dict[ShardKey, object] = {}
+        """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
         self._log = log
 
     @property
@@ -204,10 +208,33 @@ class SmallWrites(StripLog):
             return
         journal.commit()
 
+    @contextmanager
+    def making(self, keys: Sequence[ShardKey]) -> Iterator[None]:
+        """The caller creates these shards. They exist before they are logged or flushed, and may after an error."""
+        self._making.update(keys)
+        try:
+            yield
+        except BaseException:
+            for key in keys:
+                self._note_past(key)
+            raise
+        finally:
+            self._making.difference_update(keys)
+
+    def _survives(self, source: ShardKey) -> bool:
+        """Whether a replay would find the replica as it is now, which an entry that shares its blocks relies on."""
+        return source not in self._making and source not in self._past_log  # in this order: see ``making``
+
     # ---- changes
 
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
+    ) -> None:
+        with self.making((key,)):
+            self._create(key, data, offset_bytes, size_bytes, sparse=sparse, durable=durable)
+
+    def _create(
+        self, key: ShardKey, data: Buffer, offset_bytes: int, size_bytes: int, *, sparse: bool, durable: bool
     ) -> None:
         make = partial(self._checked.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
         journal = self._journal_for_new(key) if sparse and len(data) <= COPY_BYTES_MAX else None
@@ -247,7 +274,7 @@ class SmallWrites(StripLog):
 
     def try_share(self, checksums: Checksums, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
         """As ``Checksums.try_share``. The creation is logged."""
-        journal = self._log.made if source not in self._past_log and self._logs_new(key) else None
+        journal = self._log.made if self._survives(source) and self._logs_new(key) else None
         if journal is None or journal.mentions(key):
             return False
         if not checksums.try_share(key, source, size, summary):
@@ -264,16 +291,17 @@ class SmallWrites(StripLog):
         return self._log.get(for_copies=True) if self._logs_new(key) else None
 
     def _logged(self, key: ShardKey, entry: int, *, durable: bool) -> None:
-        """:param entry: the number of the change in the log, 0 if that has failed."""
+        """:param entry: the number of the change in the log, 0 if it has none."""
         if not entry:
             self._note_past(key)
         if durable:
             self.sync((key,))
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
+        @self.making((key,))
         def finish(*, durable: bool) -> None:
             source, engine = incoming.source, self._commits
-            journal = None if source is None or source in self._past_log else self._journal_for_new(key)
+            journal = None if source is None else self._journal_for_new(key)
             if (
                 journal is None
                 or source is None
@@ -283,7 +311,8 @@ class SmallWrites(StripLog):
                 return
             self._void(key)
             incoming.inner.finish(durable=False)
-            self._logged(key, journal.add(JournalKind.SHARE, key, offset=source.oid), durable=durable)
+            entry = journal.add(JournalKind.SHARE, key, offset=source.oid) if self._survives(source) else 0
+            self._logged(key, entry, durable=durable)
 
         incoming = WrappedIncoming(self._checked.receive(key, size_bytes, sparse=sparse), finish)
         return incoming
@@ -403,7 +432,17 @@ class SmallWrites(StripLog):
 
     def revive(self, key: ShardKey, epoch: int) -> None:
         self._void(key)
-        self._checked.revive(key, epoch)
+        with self.making((key,)):
+            self._checked.revive(key, epoch)
+            with self._past_lock:
+                if self._log.of_copies and key not in self._past_log:
+                    self._revived[key] = self._past_log[key] = object()
+
+    def sync_stale(self) -> None:
+        with self._past_lock:
+            revived, self._revived = self._revived, {}
+        self._engine.sync_stale()
+        self._flushed(revived)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
         self._void(key)
@@ -430,11 +469,14 @@ class SmallWrites(StripLog):
         if past:
             log.flush_marks()
             self._checked.sync(past)
-            with self._past_lock:
-                for key in past:
-                    # Only what was noted before the flush: another change may have come during it.
-                    if changes[key] is not None and self._past_log.get(key) is changes[key]:
-                        del self._past_log[key]
+            self._flushed(changes)
+
+    def _flushed(self, changes: dict[ShardKey, object]) -> None:
+        """:param changes: the tokens from before the flush, because another change may have come during it."""
+        with self._past_lock:
+            for key, change in changes.items():
+                if change is not None and self._past_log.get(key) is change:
+                    del self._past_log[key]
 
     @property
     def makes_durable(self) -> bool:
