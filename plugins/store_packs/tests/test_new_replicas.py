@@ -2,6 +2,7 @@
 
 import random
 import shutil
+import threading
 from array import array
 from contextlib import closing
 from types import SimpleNamespace
@@ -288,3 +289,24 @@ def test_a_committed_revival_needs_no_further_flush(node):
     revive(node.store, key(999))
 
     assert not node.store.log.count_unlogged([key(999)])
+
+
+def test_a_replacement_does_not_wait_for_later_entries(node, monkeypatch):
+    """They may need the file with its own entry, which is not emptied until the replica is made."""
+    node.store.write(key(999), b"x", offset_bytes=0, durable=True)
+    journal, add = node.log.made, node.log.made.add
+
+    def stalled(kind, *words, **more):
+        number = add(kind, *words, **more)
+        for _ in range(5):
+            add(kind, key(1), bytes(400 << 10))
+        return number
+
+    monkeypatch.setattr(journal, "add", stalled)
+    thread = threading.Thread(target=create, args=(node.store, key(999), DATA, SIZE), daemon=True)
+    thread.start()
+    thread.join(60)
+    stuck = thread.is_alive()
+    journal.close(remove=False)
+
+    assert not stuck

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import threading
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -11,8 +13,9 @@ from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal, replay
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
-from sheepdog.errors import StoreDeviceError
+from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.ids import data_oid
+from sheepdog.model.journal_entry import JournalKind
 from sheepdog.model.node import NodeId
 from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
@@ -407,3 +410,33 @@ def test_marks_never_go_back():
         memory.note(Record(PRIMARY | 20 + low_water, 1, 1, STRIP, ((0, b"old"),), HOLDERS), low_water)
 
     assert memory.complete(OTHER.oid, PRIMARY | 8) and not memory.complete(OTHER.oid, PRIMARY | 9)
+
+
+@pytest.mark.parametrize("change", ["large write", "failed creation with -j"])
+def test_a_slow_change_does_not_wait_for_itself(machine, tmp_path, monkeypatch, change):
+    """Other writes fill both files meanwhile, and the first file cannot be emptied while the change counts as open."""
+    machine.put(STRIP, b"a" * 300_000)
+    if change == "large write":
+        journal, method = machine.log.get(), "write"
+    else:
+        journal, method = Journal(str(tmp_path), machine.size), "create"
+        machine.store = local(machine.store).with_journal(journal)
+
+    def slow(*_, **__):
+        for _ in range(5):
+            journal.add(JournalKind.STORE, OTHER, bytes(machine.size // 5))
+        if method == "create":
+            raise StoreFull("no space")
+
+    def work():
+        with suppress(StoreFull):
+            machine.change(1, 0, b"b" * 200_000) if method == "write" else machine.put(STRIP, b"b")
+
+    monkeypatch.setattr(machine.store.engine, method, slow)
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    thread.join(60)
+    stuck = thread.is_alive()
+    journal.close(remove=False)
+
+    assert not stuck

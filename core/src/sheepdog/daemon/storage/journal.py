@@ -154,7 +154,8 @@ class Journal:
     ) -> int:
         """An entry is on its way; returns its number, 0 when the journal failed. ``data`` must not change any more.
 
-        :param applying: the change is still to be made; ``applied`` tells when it is.
+        :param applying: the change is still to be made; ``applied`` tells when it is. Until then the caller must not
+            commit a later entry, which may need the file that has this one.
         """
         with self._lock:
             if self.failed:

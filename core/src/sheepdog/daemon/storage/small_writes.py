@@ -251,7 +251,7 @@ class SmallWrites(StripLog):
         # Any commit of the index can make the new replica durable, and a replay must not end with older changes of it.
         entry = add(applying=True)
         try:
-            journal.commit()
+            journal.commit(entry)
             make(durable=False)
         except StoreError:
             journal.applied(entry)

@@ -114,6 +114,7 @@ class StripLog:
                 if number and not redo and result is None
             ]
             if any(finished):
+                journal.applied(*numbers)  # the commit may have to wait until the file with these entries is emptied
                 # Only then may the change count as made here, which it must before it is answered.
                 journal.commit(max(finished))
             return results
@@ -224,6 +225,7 @@ class JournaledWrites(StripLog):
                 )
             except BaseException:
                 # Nothing changed; the entry must not come true later.
+                journal.applied(number)
                 checked.sync([key])
                 self._leave(key)
                 raise
