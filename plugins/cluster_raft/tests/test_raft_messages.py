@@ -146,3 +146,53 @@ def test_a_voter_that_has_lost_entries_does_not_vote(tmp_path, ports):
         assert votes_in(3)
     finally:
         log.destroy()
+
+
+def hear_snapshot(log, term, last, *, commit) -> None:
+    """The leader of ``term`` sends its snapshot, which ends at an (index, term). A tick follows each chunk."""
+    leader = min(log.otherNodes, key=lambda node: node.id)
+    snapshot = log._snapshot_at(*entries((last[0] - 1, last[1]), last))
+    for chunk in ((snapshot, True, False), (b"", False, True)):
+        message = {"type": "append_entries", "term": term, "commit_index": commit, "serialized": chunk}
+        log._SyncObj__onMessageReceived(leader, message)
+        log._SyncObj__applyLogEntries()
+
+
+def test_a_snapshot_commits_no_old_tail(log):
+    """The commit index that comes with a chunk says nothing about the entries that the snapshot will replace."""
+    applied = []
+    log._SyncObj__doApplyCommand = applied.append
+    hear(log, 1, (1, 0), (2, 1), (3, 1), (4, 1), commit=2)
+    applied.clear()
+
+    hear_snapshot(log, 2, (8, 2), commit=9)
+
+    assert not applied
+    assert holds(log) == [(8, 2)] and log.raftCommitIndex == log.raftLastApplied == 8
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_a_snapshot_that_comes_again_removes_nothing(log, compacted):
+    """A leader sends one for each refusal that was under way, and counts on the entries acknowledged in between."""
+    hear_snapshot(log, 1, (8, 1), commit=8)
+    hear(log, 1, (8, 1), (9, 1), (10, 1), (11, 1), commit=10)
+    if compacted:
+        log.forceLogCompaction()
+        for _ in range(2):  # the first call makes the snapshot, and the second one removes the entries
+            log._SyncObj__tryLogCompaction()
+        assert log.entries[0][1] == 9
+    stored = log.stored_snapshot()
+
+    hear_snapshot(log, 1, (8, 1), commit=10)
+
+    assert holds(log)[-2:] == [(10, 1), (11, 1)] and log.raftLastApplied == 10
+    assert log.stored_snapshot() == stored
+
+
+def test_a_snapshot_replaces_other_entries_at_its_place(log):
+    """An entry with the same index and another term is not the one at which the snapshot ends."""
+    hear(log, 1, (1, 0), (2, 1), (3, 1), (4, 1), (5, 1), commit=2)
+
+    hear_snapshot(log, 2, (4, 2), commit=4)
+
+    assert holds(log) == [(4, 2)] and log.sent[-1]["next_node_idx"] == 5

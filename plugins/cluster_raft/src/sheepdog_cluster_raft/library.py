@@ -70,7 +70,7 @@ class Snapshots(Protocol):
         """Stores a snapshot of the state after ``last``. Returns False if it cannot be stored."""
 
     def accept_snapshot(self, snapshot: bytes) -> bool:
-        """Stores a leader's snapshot. Returns False if it cannot be stored."""
+        """Stores a leader's snapshot, which then replaces the log. Returns False if it must not or cannot."""
 
     def restore_snapshot(self) -> tuple[Entry, Entry]:
         """Takes the state from the stored snapshot. Returns ``before`` and ``last`` of that snapshot."""
@@ -220,6 +220,10 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
         """Whether the leader has entries that it has not sent to every connected server."""
         last = self.entries[-1][1]
         return any(self._SyncObj__raftNextIndex.get(node, 0) <= last for node in self._SyncObj__connectedNodes)
+
+    def reset_commit_index(self, index: int) -> None:
+        """Only the entries up to ``index`` count as committed, and those that are applied."""
+        self._SyncObj__raftCommitIndex = max(index, self.raftLastApplied)
 
     # -- members ------------------------------------------------------------------------------------------------
 

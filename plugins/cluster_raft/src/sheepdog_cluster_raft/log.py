@@ -14,7 +14,8 @@ above our largest entry, because larger ones are cut into pieces whose last one 
 an entry without an answer may still be appended later, so everything that we append may come twice. A leader whose
 connections break sends entries again, and the library cuts off whatever a server has behind the place where they begin,
 though it may have promised to keep that; and answers do not say which leader they were meant for. Both are mended on
-the way in (``receive``). Should copies of the log differ all the same, the digests tell.
+the way in (``receive``). The library also lets every snapshot replace the whole log, and commits a server's own
+entries while one arrives. Should copies of the log differ all the same, the digests tell.
 """
 
 from __future__ import annotations
@@ -215,9 +216,16 @@ class ReplicatedLog(VotingLog):
     def make_snapshot(self, before: Entry, last: Entry) -> bool:
         if self._snapshot_failed_s is not None and time.monotonic() - self._snapshot_failed_s < RETRY_S:
             return False  # the library asks on every tick
-        return self.accept_snapshot(self._snapshot_at(before, last))
+        return self._store_snapshot(self._snapshot_at(before, last))
 
     def accept_snapshot(self, snapshot: bytes) -> bool:
+        """A log that has the snapshot's last entry stays, because the leader may count on the entries behind it."""
+        (_, (_, index, term), *_), _ = unpack_snapshot(snapshot, "the leader's raft snapshot")
+        if index <= self.raftLastApplied or any(entry[1:] == (index, term) for entry in self.entries[:]):
+            return False
+        return self._store_snapshot(snapshot)
+
+    def _store_snapshot(self, snapshot: bytes) -> bool:
         try:
             self._store.store_snapshot(snapshot)
         except OSError as error:
@@ -260,9 +268,12 @@ class ReplicatedLog(VotingLog):
             message = self._only_news(message)
         elif message["type"] == "next_node_idx" and message.get("term", self.raftCurrentTerm) != self.raftCurrentTerm:
             return  # what it had in an earlier term it may not have any more
+        committed = self.raftCommitIndex
         try:
             super().receive(node, message)
         finally:
+            if "serialized" in message:  # a chunk of a snapshot does not show that our entries are the leader's
+                self.reset_commit_index(committed)
             self.keeps_tail = False
             self.go_by_log()
 
