@@ -1,14 +1,16 @@
 """In a thin cluster, backups and mirrors read and send the changed blocks instead of whole objects."""
 
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from scenes import MiB, out, pattern, read_all, volume, write
 
 from sheepdog.client.changed_ranges import changed_ranges
 from sheepdog.client.states import VolumeStates
+from sheepdog.errors import RequestError
 from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog_backup import Restoration, Saving, compare, find, open_place, open_vault, snapshot_of
 from sheepdog_mirror.mirrors import Mirror, copies
@@ -161,6 +163,33 @@ def test_mirrors(cluster, second, states, redundancy, unit):
     assert sum(states.reads) == 2 * len(SCATTERED) * unit  # of both snapshots
     for _ in history(cluster, states, name):
         mirror()
+
+
+def test_the_snapshot_of_a_mirror_is_deleted_during_a_run(cluster, second, states, monkeypatch):
+    """Its cleared map must not make the old objects of the mirror count as new ones that have arrived."""
+    filled(cluster, states, "groundless", "2")
+    with closing(VolumeStates(second.address())) as target:
+
+        def mirror():
+            Mirror(states, target).run(["groundless"], redundancy="1")
+            return next(copy.tag for copy in copies(target) if copy.name == "groundless")
+
+        def delete_and_freeze(*arguments, freeze=states.freeze):
+            target.remove("groundless", tag)
+            wait_until(lambda: not any(target.owners(ground.vid, ground.span)), "its map to be cleared")
+            return freeze(*arguments)
+
+        tag = mirror()
+        (ground,) = (state for state in target.listed()[0] if state.tag == tag)
+        scatter(cluster, "groundless", 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(states, "freeze", delete_and_freeze)
+            with suppress(RequestError):
+                mirror()
+
+        equal = read_all(second, "groundless", tag=mirror()) == read_all(cluster, "groundless")
+
+    assert equal  # pytest would take minutes to show the difference
 
 
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])

@@ -54,6 +54,8 @@ class Transfers:
         filling.record_encryption(self._source.encryption(state))
         now, before = _owners(self._source, state, copy.span), _owners(self._source, base, copy.span)
         first = _owners(self._target, ground, copy.span)
+        if ground is not None:
+            _require(self._target, ground)  # against a cleared map, every old object would count as arrived
         changed = [
             index
             for index in range(copy.span)
@@ -80,8 +82,7 @@ class Transfers:
             wait([future for future in waiting if not future.cancel()])
         filling.flush()
         for used in filter(None, (state, base)):
-            if not self._source.exists(used):
-                raise TagNotFound(f"the snapshot {used.tag} was deleted while it was read; run the command again")
+            _require(self._source, used)
 
     def _send(self, filling: Filling, index: int, owner: int, before: int) -> None:
         if self._stopped:
@@ -124,6 +125,12 @@ def _owners(cluster: VolumeStates, state: VolumeState | None, objects: int) -> l
     """Of so many objects; 0 where there is none, or no such state."""
     owners = b"" if state is None else cluster.owners(state.vid, state.span)
     return memoryview(owners.ljust(objects * OWNER_BYTES, b"\0")).cast("I")[:objects].tolist()
+
+
+def _require(cluster: VolumeStates, state: VolumeState) -> None:
+    """:raises TagNotFound: the snapshot is gone, so what was read of it is invalid."""
+    if not cluster.exists(state):
+        raise TagNotFound(f"the snapshot {state.tag} was deleted while it was read; run the command again")
 
 
 def _raise(ended: Iterable[Future[None]]) -> None:
