@@ -226,6 +226,29 @@ def test_dead_runs_hold_nobody_up(vault, flock, monkeypatch):
     assert save(vault, flock, "a").volumes == ["a"]
 
 
+def test_a_run_that_was_taken_for_dead_is_no_base(vault, flock, monkeypatch):
+    """Chunks that it had stored were freed while it slept, so the next run stores them again."""
+    monkeypatch.setattr(visits, "LOOK_S", 0.01)
+    monkeypatch.setattr(visits, "DEAD_S", 0.1)
+    monkeypatch.setattr(visits, "BEAT_S", 3600)
+    monkeypatch.setattr("sheepdog_backup.saving.NOTE_S", -1)
+    flock.create("a", 4 * MiB)
+    for index in (1, 2):
+        flock.write("a", index, data(index))
+
+    def sleep(owner, index):
+        if index == 2:
+            assert free(vault)[0] > 0
+
+    flock.before_read = sleep
+    with pytest.raises(PlaceError, match="another process considered this run dead"):
+        save(vault, flock, "a", transfers=1)
+    flock.before_read = lambda owner, index: None
+    save(vault, flock, "a")
+
+    assert restored(vault, "a") == flock.content("a")
+
+
 def test_forget(vault, flock, monkeypatch):
     """Those that the rule does not keep are gone, of the named volumes alone."""
     times = iter(range(1_790_000_000, 1_790_000_000 + 100 * 3600, 3600))

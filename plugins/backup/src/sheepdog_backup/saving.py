@@ -10,9 +10,9 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -242,7 +242,7 @@ class Saving:
         if sum(len(key) + len(value) for key, value in (details.attributes or {}).items()) > ATTRIBUTE_BYTES_MAX:
             raise SheepdogError(f"its attributes exceed {ATTRIBUTE_BYTES_MAX >> 20} MiB; delete some")
         if frozen is not None:
-            current = Base(frozen, self._fill(self._begun(name, frozen), frozen, plan.bases))
+            current = Base(frozen, self._fill(self._begun(name, frozen), frozen, plan.bases, visit))
         else:
             assert plan.saved is not None, "a volume that needs no new snapshot has one"
             current = plan.saved
@@ -269,8 +269,8 @@ class Saving:
             state.objects * state.object_bytes, {}, 0, {}, self._cluster, state=state_id(state), repairs=self._repairs,
         )  # fmt: skip
 
-    def _fill(self, begun: Backup, state: State, bases: Sequence[Base], *, notes: bool = True) -> Backup:
-        """The record with all lists; what they name is in the place."""
+    def _fill(self, begun: Backup, state: State, bases: Sequence[Base], visit: Visit | None = None) -> Backup:
+        """The record with all lists; what they name is in the place. With ``visit``, its progress is noted there."""
         lists: dict[int, bytes] = {}
         noted, groups = time.monotonic(), 0
         # A note replaces that of an earlier run, so it must have come as far.
@@ -279,9 +279,9 @@ class Saving:
             groups = group + 1
             if name is not None:
                 lists[group] = name
-            if notes and time.monotonic() > noted + NOTE_S and groups >= earlier:
-                self._vault.place.sync()
-                replace(begun, groups=groups, lists=lists).write(self._vault, UNFINISHED)
+            if visit is not None and time.monotonic() > noted + NOTE_S and groups >= earlier:
+                with self._publishing(visit, [file_name(self._vault, begun.name, begun.run, UNFINISHED)]):
+                    replace(begun, groups=groups, lists=lists).write(self._vault, UNFINISHED)
                 noted = time.monotonic()
         return replace(begun, groups=groups, lists=lists)
 
@@ -299,7 +299,7 @@ class Saving:
                 self._storing.advance(record.used_bytes)
             else:
                 try:
-                    record = self._fill(begun, state, [after], notes=False)
+                    record = self._fill(begun, state, [after])
                 except RequestError:
                     if exists(self._source, state):
                         raise
@@ -311,20 +311,29 @@ class Saving:
         return found[::-1]
 
     def _keep(self, visit: Visit, backup: Backup) -> None:
-        """The backup counts. A run that has lost its right to the pieces leaves none."""
+        """The backup counts."""
         if self._storing.stopped:
             raise CancelledError
         entry = entry_of(self._vault, backup)
-        self._vault.place.sync()
-        visit.check()
-        if backup.snapshots:
-            require_version(self._vault, VERSION_EXTENDED)
-        try:
+        with self._publishing(visit, [entry.file, entry.index_file]):
+            if backup.snapshots:
+                require_version(self._vault, VERSION_EXTENDED)
             self._vault.place.write(entry.index_file, b"")
             backup.write(self._vault)
+        self.result.volumes.append(backup.name)
+
+    @contextmanager
+    def _publishing(self, visit: Visit, files: Sequence[str]) -> Iterator[None]:
+        """The block writes these files, whose lists later runs take over unread.
+
+        A run that has lost its right to the pieces leaves none of them.
+        """
+        self._vault.place.sync()
+        visit.check()
+        try:
+            yield
             visit.check()
         except PlaceError:
             with suppress(PlaceError):
-                self._vault.place.delete([entry.file, entry.index_file])
+                self._vault.place.delete(files)
             raise
-        self.result.volumes.append(backup.name)
