@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import threading
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sheepdog_cli.dog.images.contents import Chunk, FileContent, StreamContent
-from sheepdog_cli.dog.images.saving import place_of
+from sheepdog_cli.dog.images.saving import open_place, place_of
 from sheepdog_cli.dog.images.streams import CannotRead, Stream
 from sheepdog_cli.dog.images.targets import CannotWrite, FileTarget, StreamTarget
 from sheepdog_cli.dog.images.zeros import STEP_BYTES, runs
@@ -142,3 +143,25 @@ def test_formats_that_there_are_not(tmp_path: Path, name: str, asked: str) -> No
     """A file with another content than its name says is refused."""
     with pytest.raises(CannotWrite):
         place_of(str(tmp_path / name), asked, force=False)
+
+
+@pytest.mark.parametrize("name", ["disk.raw", "disk.raw.gz"])
+def test_an_export_is_durable_before_it_replaces_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """Otherwise a power cut leaves neither the old file nor the new one."""
+    path, synced, fsync = tmp_path / name, [], os.fsync
+    path.write_bytes(b"old")
+
+    def spy(descriptor: int) -> None:
+        if path.read_bytes() == b"old":
+            status = os.fstat(descriptor)
+            synced.append((status.st_ino, status.st_size))
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", spy)
+    with open_place(place_of(str(path), "", force=True), 512) as target:
+        target.write(0, bytearray(b"new"), 0)
+        target.finish(3)
+
+    assert (path.stat().st_ino, path.stat().st_size) in synced

@@ -164,6 +164,8 @@ def replaced(path: str, *, private: bool = False) -> Iterator[str]:
             if os.path.lexists(new):
                 os.unlink(new)
             yield new
+            with open(new, "rb") as file:
+                os.fsync(file.fileno())
             if private:
                 os.chmod(new, 0o600)
             elif os.path.exists(path):
@@ -186,8 +188,3 @@ def new_image(path: str, kind: str, size: int) -> Iterator[Target]:
     qemu.run("qemu-img", "create", "-f", kind, *options, path, str(size))
     with qemu.served(path, kind, writable=True) as disk:
         yield ImageTarget(disk)
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
