@@ -8,9 +8,11 @@ import json
 import lzma
 import os
 import signal
+import stat
 import subprocess
 import sys
 import tarfile
+from contextlib import closing
 
 import pytest
 from image_server import ImageServer
@@ -20,7 +22,8 @@ from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import VdiLocked
 from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, wait_until
 from sheepdog_cli.dog.images.contents import StreamContent
-from sheepdog_cli.dog.images.streams import Stream
+from sheepdog_cli.dog.images.opening import How, open_image
+from sheepdog_cli.dog.images.streams import CannotRead, Stream
 from sheepdog_cli.dog.images.web import Download
 
 pytestmark = [pytest.mark.processes]
@@ -296,6 +299,35 @@ def test_parts_of_downloads():
 
     assert [(chunk.offset, chunk.data) for chunk in found] == [(12 * MiB, DISK[12 * MiB : 16 * MiB])]
     assert server.begins == [0, 12 * MiB]
+
+
+def identity_of(word: str) -> str:
+    """What an import of that image is resumed by."""
+    found: list[str] = []
+    with open_image(word, How(), None, found.append):
+        return found[0]
+
+
+def test_only_a_verifiable_image_is_resumed(raw, monkeypatch):
+    """A URL without a validator, and a device, can get other bytes without a change in length or time."""
+    with ImageServer(b"disk") as server:
+        assert identity_of(server.url) != ""
+        server.tag = 'W/"weak"'
+        assert identity_of(server.url) == ""
+    assert identity_of(str(raw)) != ""
+    status = os.stat_result((stat.S_IFBLK, *raw.stat()[1:]))
+    monkeypatch.setattr(os, "fstat", lambda descriptor: status)
+    assert identity_of(str(raw)) == ""
+
+
+def test_a_download_without_a_validator_is_not_continued():
+    """The rest may belong to a newer file."""
+    with ImageServer(b"old disk", breaks_after=4) as server:
+        server.tag = 'W/"weak"'
+        with closing(Download(server.url)) as download:
+            server.data = b"new DISK"
+            with pytest.raises(CannotRead, match="cannot resume"):
+                Stream(download).read(8)
 
 
 @pytest.mark.slow

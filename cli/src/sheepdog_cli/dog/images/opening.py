@@ -79,7 +79,9 @@ def open_image(word: str, how: How, meter: Meter, identified: Callable[[str], No
                 content = _of_stream(Stream(file), None, how, meter, stack)
             else:
                 file.seek(0)
-                identified(f"{os.path.realpath(f'/proc/self/fd/{file.fileno()}')} {size} {status.st_mtime_ns}")
+                path = os.path.realpath(f"/proc/self/fd/{file.fileno()}")
+                # Writes to a device need not change the modification time of its node.
+                identified(f"{path} {size} {status.st_mtime_ns}" if stat.S_ISREG(status.st_mode) else "")
                 content = _of_file(file, size, word, how, meter, stack)
         except OSError as error:
             raise CannotRead(error.strerror or str(error)) from error

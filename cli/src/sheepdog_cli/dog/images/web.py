@@ -85,7 +85,8 @@ class Download:
         tag = headers.get("ETag", "")
         self._same = tag if tag and not tag.startswith("W/") else headers.get("Last-Modified")
         self._has_parts = headers.get("Accept-Ranges", "").lower() == "bytes" and self._same is not None
-        self.identity = f"{shown_url(url)} {self.length} {self._same}"
+        self.identity = f"{shown_url(url)} {self.length} {self._same}" if self._same else ""
+        """Empty if the server gives nothing by which a change of the file could be detected."""
 
     def _open(self) -> Message:
         headers = dict(self._headers)
@@ -141,7 +142,8 @@ class Download:
         if not self._at:
             return
         begin = _RANGE.match(headers.get("Content-Range", ""))
-        if self._response.status != HTTPStatus.PARTIAL_CONTENT or begin is None or int(begin[1]) != self._at:
+        partial = self._response.status == HTTPStatus.PARTIAL_CONTENT
+        if not self._same or not partial or begin is None or int(begin[1]) != self._at:
             raise CannotRead(
                 f"the connection broke, and the server cannot resume at offset {self._at} or the file has changed"
             )
