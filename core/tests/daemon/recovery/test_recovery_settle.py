@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 
 import anyio
 import pytest
@@ -13,8 +14,10 @@ from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.objects.verdicts import Look, Verdict
 from sheepdog.daemon.recovery import settle
 from sheepdog.daemon.recovery.notes import MARKS_MAX, FileNotes, Notes, Progress
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import SheepdogError
-from sheepdog.model.ids import data_oid
+from sheepdog.model.ids import data_oid, inode_oid, object_bytes
+from sheepdog.model.inode import map_offset
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -205,8 +208,8 @@ class Held:
     def after(self, work):
         """``work``, an asynchronous function, held."""
 
-        async def held(*arguments):
-            result = await work(*arguments)
+        async def held(*arguments, **options):
+            result = await work(*arguments, **options)
             self.done.set()
             await self.go.wait()
             return result
@@ -234,6 +237,28 @@ async def test_settled_copies_stay_in_their_epoch(make_store):
 
         assert w.holders(oid) == [0, 2]
         assert w.content(2, oid)[:1] == b"a"
+
+
+async def test_interrupted_push_leaves_no_partial_inode(make_store):
+    """The primary leaves after the first request of a push. Its successor has the whole block map."""
+    async with world(3, make_store, copies=3) as w:
+        order, placement = tuple(plane.node.id for plane in w.sheep), w.sheep[0].placer.placement
+        oid = next(oid for oid in map(inode_oid, range(1, 1000)) if placement(oid).holders == order)
+        content = bytearray(object_bytes(oid, 22))
+        content[:4], content[map_offset(100_000) : map_offset(100_001)] = b"disk", b"last"
+        for number in (0, 2):
+            w.put(number, oid, content)
+        mender, held = w.sheep[0].recovery.mender, Held()
+        mender._change = held.after(mender._change)
+        w.sheep[0].unsettled.oids[oid] = None
+        await held.done.wait()
+        await w.change(1, 2)
+        await w.recovered()
+        await result_of(w.sheep[1].batcher, partial(w.sheep[1].gateway.primary.settle, oid))
+        found = [bytes(await w.sheep[number].objects.read(oid, map_offset(100_000), 4)) for number in (1, 2)]
+        held.go.set()
+
+    assert found == [b"last"] * 2
 
 
 async def test_settled_copies_replace_nothing_newer(make_store):

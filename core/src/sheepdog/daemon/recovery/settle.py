@@ -187,7 +187,7 @@ class Mender:
         """Holders of a more trustworthy copy than ours, if ours has no checksums.
 
         Each copy has everything that was acknowledged, but ours may also have been damaged on its disk. A copy with
-        checksums wins. If none has any, a majority wins, except for objects that are pushed in several pieces: an
+        checksums wins. If none has any, a majority wins, except for objects that may be pushed in pieces: an
         interrupted push can leave the same incomplete copy on the other holders. Ours also wins if we have refused
         a change for lack of room, because clients have been reading ours since.
         """
@@ -233,10 +233,14 @@ class Mender:
         if mark:  # until the last piece is there, here and in the notes on disk
             self._standing.unsettled.oids[key.oid] = None
         view = memoryview(content)
-        pieces = await self._differing(node, key, view, placement)
+        theirs = await self._hashes(node, key, len(view), placement)
+        pieces = await self._differing(view, theirs)
         opcode = Op.WRITE_PEER
         if pieces is None:
-            opcode, pieces = Op.CREATE_AND_WRITE_PEER, list(_pieces(key.oid, view, placement))
+            # The first piece becomes a live replica, which its node serves, and spreads if it is the next primary. So
+            # that piece has all data. Only an older release gets gaps, because each of its resyncs comes this way.
+            gap_bytes = GAP_BYTES_MIN if theirs is not None and not theirs.encoded else PUSH_BYTES_MAX
+            opcode, pieces = Op.CREATE_AND_WRITE_PEER, list(_pieces(key.oid, view, placement, gap_bytes))
         for start, stop in pieces:
             result = await self._change(opcode, node, key, start, view[start:stop], placement, reserved=reserved)
             if result:
@@ -245,17 +249,19 @@ class Mender:
         logger.info("oid=%016x was resynced: copied to node=%s", key.oid, node.text)
         return 0
 
-    async def _differing(
-        self, node: NodeId, key: ShardKey, content: memoryview, placement: Placement
-    ) -> list[tuple[int, int]] | None:
-        """The ranges in which the live replica of ``node`` differs; ``None`` if it has to be replaced as a whole."""
-        if not differences.worth_comparing(len(content)) or placement.ring is not self._state.ring:
+    async def _hashes(self, node: NodeId, key: ShardKey, size: int, placement: Placement) -> Answer | None:
+        """What ``node`` says of the blocks of its live replica; ``None`` if there is none to compare."""
+        if not differences.worth_comparing(size) or placement.ring is not self._state.ring:
             return None
         try:
-            theirs = await self._finder.ask_hashes(node, key, placement, LIVE, len(content), as_stored=True)
+            theirs = await self._finder.ask_hashes(node, key, placement, LIVE, size, as_stored=True)
         except SheepdogError:
             return None  # the push reports it
-        if theirs.content is None or not theirs.encoded:
+        return None if theirs.content is None else theirs
+
+    async def _differing(self, content: memoryview, theirs: Answer | None) -> list[tuple[int, int]] | None:
+        """The ranges in which that replica differs; ``None`` if it has to be replaced as a whole."""
+        if theirs is None or theirs.content is None or not theirs.encoded:
             return None
         plan = await self._executor.run(partial(differences.plan, content, theirs.content, towards_listed=False))
         # Without any difference it is the checksums that are wrong, and a new replica gets new ones.
@@ -435,15 +441,18 @@ def _trimmed(content: memoryview) -> tuple[int, Buffer]:
     return (begin, content[begin:end]) if end - begin <= TRIMMED_BYTES_MAX else (0, content)
 
 
-def _pieces(oid: int, content: memoryview, placement: Placement) -> Iterator[tuple[int, int]]:
-    """The ranges of a copy that are pushed, one at least. An object that is created has zeros elsewhere."""
+def _pieces(oid: int, content: memoryview, placement: Placement, gap_bytes: int) -> Iterator[tuple[int, int]]:
+    """The ranges of a copy that are pushed, one at least. An object that is created has zeros elsewhere.
+
+    :param gap_bytes: so many zeros end a range.
+    """
     start, stop = 0, 0
     if is_sparse(oid) and len(content) <= placement.object_bytes:
         runs: Iterator[tuple[int, int]] = nonzero_runs(content, 0)
     else:
         runs = iter(((0, len(content)),))
     for begin, end in runs:
-        if begin - stop >= GAP_BYTES_MIN:
+        if begin - stop >= gap_bytes:
             yield start, stop
             start = begin
         stop = end
