@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -223,3 +224,19 @@ async def test_holder_of_an_older_release(make_store):
             buffer = bytearray(OBJECT)
             plane.store.read_into(ShardKey(OID), memoryview(buffer), offset_bytes=0)
             assert buffer == expected
+
+
+@pytest.mark.parametrize("refusing", [0, 1], ids=["primary", "replica"])
+async def test_failed_clearing_of_the_entry(make_store, monkeypatch, refusing):
+    """A map write that one node refuses may stand. The gateway hears of that hole, or its next writes would be lost."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await make_object(sheep, b"x" * 4096)
+        placement = sheep[0].placer.placement(INODE)
+        plane = next(plane for plane in sheep if plane.node.id == placement.holders[refusing])
+        plane.placer.placement(INODE).writes_well = False
+        monkeypatch.setattr(plane.gateway.shards, "try_write", lambda *_: Result.NO_SPACE)
+
+        with pytest.raises(ObjectNotFound) if refusing else nullcontext():
+            await discard(sheep[0], 0, 4096)
+
+        assert await entry(sheep[0]) == (0 if refusing else VID)

@@ -172,8 +172,15 @@ class _Discard:
         def cleared(result: int, _: object) -> None:
             if result in RETRYABLE:
                 self._end(result)  # the entry may have been cleared: the gateway's next attempt finds out
+            elif result:
+                inodes.submit_read(self._inode, at, MAP_ENTRY_BYTES, read_again)
             else:
-                self._end(0 if result else Result.NO_OBJ)
+                self._end(Result.NO_OBJ)
+
+        def read_again(result: int, data: Any) -> None:  # Any: as above
+            # A failed write may stand. After a success the gateway would go on writing to an object that no map names.
+            named = not result and int.from_bytes(data, "little") == owner_of(self._oid)
+            self._end(0 if named else Result.NO_OBJ)
 
         inodes.submit_read(self._inode, STORE_POLICY_OFFSET, 1, policy_read)
 
