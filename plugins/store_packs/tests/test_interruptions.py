@@ -7,15 +7,17 @@ from contextlib import closing, suppress
 import pytest
 
 from sheepdog.contracts.store import StoreOptions
+from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.errors import StoreDamaged, StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.filestore.store import FileStore
+from sheepdog_store_packs import salvage
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.merging import LAYERS_MIN
 from sheepdog_store_packs.reclaim import Reclaimer
 
-from .helpers import BLOCK, Flat, create, key, packs, thin_store
+from .helpers import BLOCK, Flat, create, key, packs, stored_blocks, thin_store
 from .test_merging import chain
 
 OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
@@ -127,3 +129,63 @@ def test_a_replayed_content_can_be_put_back(tmp_path):
         store.upkeep()
 
         assert store.put_back(key(1), staged.old, durable=True) and get(store, key(1)).count(b"o") == BLOCK
+
+
+@pytest.mark.parametrize("batch", [False, True])
+@pytest.mark.parametrize("obstacle", ["full disk", "alarm"])
+def test_a_create_that_fails_leaves_no_shard(tmp_path, monkeypatch, obstacle, batch):
+    """Recovery would count it when it tries again, and its source would be purged before it is durable."""
+    write = PackFiles.write
+
+    def with_alarm(*what):
+        write(*what)
+        store._disks.open[0].alarm.ring("another thread has met damage")
+
+    with closing(thin_store(tmp_path)) as store:
+        with monkeypatch.context() as patch, pytest.raises((StoreFull, StoreDamaged)):
+            if obstacle == "full disk":
+                patch.setattr(Index, "commit", no_space)
+            else:
+                patch.setattr(PackFiles, "write", with_alarm)
+            if batch:
+                store.create_many([NewShard(key(1), BLOCK, [(0, memoryview(NEW))])], {key(1): b"record"})
+            else:
+                create(store, key(1), NEW, durable=True)
+
+        assert not store.integrity.repairing(lambda: store.exists(key(1)))
+        store.upkeep()
+        assert stored_blocks(tmp_path) == 0 and records(store) == 0
+
+
+def records(store):
+    """How many checksum records the only disk has."""
+    return store._disks.open[0].sums._use(lambda db: len(db.execute("SELECT 1 FROM sums").fetchall())) or 0
+
+
+def test_a_replaced_shard_does_not_return_as_zeros(tmp_path):
+    """Only its committed layout has lost a block, so the repair extends the short pack. A crash follows."""
+    disk = tmp_path / "disk"
+    with closing(thin_store(disk)) as store:
+        create(store, key(1), OLD, durable=True)
+    with closing(thin_store(disk)) as store:
+        create(store, key(1), NEW)
+        os.truncate(packs(disk)[0], BLOCK)
+        store.integrity.check()
+        assert store.integrity.repairing(lambda: store.exists(key(1)))
+        image(disk)
+
+    with closing(thin_store(tmp_path / "image")) as store:
+        assert get(store, key(1)).count(b"n") == BLOCK
+
+
+def test_a_start_keeps_a_pack_whose_slots_are_hidden(tmp_path, monkeypatch):
+    """The index is too large to be verified first, and one wrong bit makes a page of its slots look empty."""
+    with closing(thin_store(tmp_path)) as store:
+        create(store, key(1), OLD, durable=True)
+        ((page,),) = store._disks.open[0].index._query("SELECT rootpage FROM sqlite_master WHERE name = 'slots'")
+    with open(tmp_path / "packs/index.db", "r+b") as file:
+        os.pwrite(file.fileno(), bytes(2), (page - 1) * BLOCK + 3)  # the number of rows in the page
+    monkeypatch.setattr(salvage, "VERIFIED_AT_START_BYTES", 0)
+
+    with closing(thin_store(tmp_path)) as store:
+        assert packs(tmp_path) and get(store, key(1)).count(b"o") == BLOCK

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
-from sheepdog.api import INDEX_MASK, BlockChecksums, NewShard, ShardBatches, ShardKey, StoreFull, is_data, vid_of
+from sheepdog.api import (
+    INDEX_MASK,
+    BlockChecksums,
+    NewShard,
+    ShardBatches,
+    ShardKey,
+    StoreError,
+    StoreFull,
+    is_data,
+    vid_of,
+)
 from sheepdog_store_packs import building, transfers
 from sheepdog_store_packs.checksums import PackedChecksums
 from sheepdog_store_packs.disk import PackDisk
@@ -44,12 +54,19 @@ class PackedBatches(PackedChecksums, ShardBatches):
                 if not (disk.files.has_room(sum(map(len, own.values()))) and disk.sums.save(own)):
                     raise StoreFull(f"no space on {disk.disk.path} for checksums")
                 disk.sums.flush(saved=True)
+            names = [Name(*one.key) for one in new.values()]
             try:
                 for _, group in groupby(list(new.items()), lambda item: (item[1].key.oid >> 32, item[1].key.index)):
                     self._build(disk, [serial for serial, _ in group], new)
             finally:
-                disk.commit()
-                disk.sums.drop(list(new))
+                try:
+                    disk.commit()
+                except StoreError:
+                    for name in names:
+                        building.take_back(disk, name)
+                    raise
+                finally:
+                    disk.sums.drop(list(new))
 
     def _build(self, disk: PackDisk, serials: list[int], new: dict[int, NewShard]) -> None:
         """Takes these out of ``new``. They belong to one volume and have one shard index."""

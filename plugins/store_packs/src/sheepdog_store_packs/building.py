@@ -1,4 +1,4 @@
-"""New shards: from bytes, or as the successor of another shard. The caller holds the family's lock.
+"""New shards: from bytes, or as the successor of another shard. The caller usually holds the family's lock.
 
 A whole shard that arrives from another node or disk is compared with the shards of related volumes, and shares the
 blocks that are equal. That is how sharing survives recovery: it depends on no record of the sender, and on no order.
@@ -70,6 +70,17 @@ def commit_or_undo(disk: PackDisk, name: Name, former: Layout | None) -> None:
             if (layout := disk.pending().get(name)) is not None:
                 replace(disk, name, former, layout)
                 raise
+
+
+def take_back(disk: PackDisk, name: Name) -> None:
+    """Removes a new shard after an error, unless it is committed. Recovery would count it although it is not durable.
+
+    The caller does not hold the family's lock, so this cannot restore a former layout: a pass may have freed that.
+    """
+    with disk.lock_of(lock_number(name.oid)), disk.without_commits():
+        if (layout := disk.pending().get(name)) is not None:
+            replace(disk, name, None, layout)
+            disk.sums.drop([layout.serial])
 
 
 def build(

@@ -150,6 +150,8 @@ class PackDisk:
         self.frozen = self.index.frozen()
         """The families whose blocks must not be freed, because the index has lost rows of them."""
         self.files = PackFiles(self.disk, self.directory, self.alarm, state, self.index.packs(), direct=self._direct)
+        if not self.verified:
+            self.index.confirm_empty({pack for pack in self.files.packs if not self.index.pack_in_use(pack)})
         self._remove_if_empty(set(self.files.packs))
         self.files.check()
         self.files.remove_uncommitted(state)
@@ -445,42 +447,49 @@ class PackDisk:
             return
         with self._committing:
             self.alarm.check()
-            if self._committed >= wanted:
-                return
-            files, number = self.files, self._commits + 1
-            with self.lock:
-                changed, end = self._changed, files.end
-                shards, slots, due = dict(self._shards), dict(self._slots), dict(self._due)
-                rows = {name: None if layout is None else layout.row() for name, (layout,) in shards.items()}
-                packs = {pack: files.packs[pack] for pack in self._packs if pack in files.packs}
-                self._packs, self._writing = set(), rows
-            try:
-                self.disk.check()
-                stamped = [pack for pack in packs if files.stamp(pack, number) and durable]
-                if durable:
-                    files.flush(packs)
-                records: dict[int, Pack | None] = dict.fromkeys(self._removed) | packs
-                records |= {pack: packs[pack]._replace(version=number) for pack in stamped}
-                self.index.commit(Changes(rows, _unwrapped(slots), _unwrapped(due), records, State(end, number)))
-            except BaseException:
-                with self.lock:
-                    self._packs |= packs.keys()
-                raise
-            with self.lock:
-                _drop_committed(self._shards, shards)
-                _drop_committed(self._slots, slots)
-                _drop_committed(self._due, due)
-                self._committed, self._commits, self._writing = changed, number, {}
-                for pack in stamped:
-                    files.stamped(pack, number)
-            self._removed = set()
-            freed = {at >> 32 for at, (slot,) in slots.items() if slot is None} | self._emptied
-            self._emptied = freed & {end >> 32} - files.losses.keys()
-            self._remove_if_empty(freed - self._emptied)
-            if durable and not self.durable:
-                self.index.flush()
+            if self._committed < wanted:
+                self._commit(durable)
+
+    def commit_stopped(self) -> None:
+        """As ``commit``, while the disk is ``stopped``."""
+        if self._committed < self._changed:
+            self._commit(self.durable)
+
+    def _commit(self, durable: bool) -> None:
+        files, number = self.files, self._commits + 1
+        with self.lock:
+            changed, end = self._changed, files.end
+            shards, slots, due = dict(self._shards), dict(self._slots), dict(self._due)
+            rows = {name: None if layout is None else layout.row() for name, (layout,) in shards.items()}
+            packs = {pack: files.packs[pack] for pack in self._packs if pack in files.packs}
+            self._packs, self._writing = set(), rows
+        try:
+            self.disk.check()
+            stamped = [pack for pack in packs if files.stamp(pack, number) and durable]
             if durable:
-                files.stamp_commits(number)
+                files.flush(packs)
+            records: dict[int, Pack | None] = dict.fromkeys(self._removed) | packs
+            records |= {pack: packs[pack]._replace(version=number) for pack in stamped}
+            self.index.commit(Changes(rows, _unwrapped(slots), _unwrapped(due), records, State(end, number)))
+        except BaseException:
+            with self.lock:
+                self._packs |= packs.keys()
+            raise
+        with self.lock:
+            _drop_committed(self._shards, shards)
+            _drop_committed(self._slots, slots)
+            _drop_committed(self._due, due)
+            self._committed, self._commits, self._writing = changed, number, {}
+            for pack in stamped:
+                files.stamped(pack, number)
+        self._removed = set()
+        freed = {at >> 32 for at, (slot,) in slots.items() if slot is None} | self._emptied
+        self._emptied = freed & {end >> 32} - files.losses.keys()
+        self._remove_if_empty(freed - self._emptied)
+        if durable and not self.durable:
+            self.index.flush()
+        if durable:
+            files.stamp_commits(number)
 
     def _remove_if_empty(self, packs: set[int]) -> None:
         """:param packs: that get no more slots."""

@@ -326,6 +326,12 @@ class Index:
     def pack_in_use(self, pack: int) -> bool:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
 
+    def confirm_empty(self, packs: set[int]) -> None:
+        """The second list of all slots has none in these packs either. Reads all of it."""
+        sql = "SELECT group_concat(DISTINCT slot >> 32) FROM slots INDEXED BY slots_by_family"
+        if packs and not packs.isdisjoint(self._integers(f"SELECT replace(({sql}), ',', ' ')")):
+            raise self.damaged("a slot is missing")
+
     def due(self, after: int, count: int = PAGE_ROWS) -> list[tuple[int, int]]:
         """Some families that wait for a reclaim pass, in order, each with the number of its lock."""
         page = f"SELECT * FROM due WHERE family > ? ORDER BY family LIMIT {count}"

@@ -98,7 +98,8 @@ class PackIntegrity(Integrity):
             if lost:
                 lost.update(_lost_shards(disk, unwritten=True))
                 logger.error("%s: %s lost", disk.disk.path, plural(len(lost), "replica is", "replicas are"))
-            else:
+            elif not all(map(disk.files.is_gone, list(disk.files.losses))):
+                disk.commit_stopped()  # a pending change may hide a layout that would read zeros after a crash
                 disk.files.forget_losses()
             disk.lost = lost
         except StoreDamaged:

@@ -314,8 +314,13 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
             self._disks.reclaimer(disk).run_soon(former.family, lock_number(name.oid))
         elif former is not None:
             self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
-        self._disks.remove(name, keep=disk)  # another disk may have lost it
-        self._changed(disk, name, durable)
+        try:
+            self._disks.remove(name, keep=disk)  # another disk may have lost it
+            self._changed(disk, name, durable)
+        except StoreError:
+            if former is None and old is None and not in_file:
+                building.take_back(disk, name)
+            raise
 
     def _remove_file(self, key: ShardKey) -> None:
         self._disks.moves += 1
