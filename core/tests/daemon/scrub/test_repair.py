@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+from contextlib import suppress
 from types import SimpleNamespace
 
 import anyio
@@ -406,6 +407,37 @@ async def test_settling_prefers_what_is_right(scene, known):
 
     assert results == [0]
     assert [scene.stored(number, oid) == good for number in (0, 1, 2)] == [True] * 3
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("by_scrub", [True, False])
+async def test_a_former_primary_does_not_repair_itself(scene, monkeypatch, by_scrub):
+    """The good replica arrives late, after the primary of the next epoch has acknowledged a write."""
+    made, plane = scene.world, scene.plane(0)
+    oid = made.object_on(3, 0, 1, 2, copies=4)
+    await made.change(0, 1, 2)
+    await made.recovered()
+    await plane.objects.create(oid, 0, content_of(8))
+    scene.forget(0)
+    scene.spoil(0, oid)
+    mender, ended = plane.recovery.mender, anyio.Event()
+    read_copy = mender.read_copy
+
+    async def late(*what):
+        answer = await read_copy(*what)
+        await made.change(0, 1, 2, 3)
+        await scene.plane(3).objects.write(oid, 0, b"n" * 512)
+        return answer
+
+    monkeypatch.setattr(mender, "read_copy", late)
+    if by_scrub:
+        with suppress(SheepdogError):
+            await plane.repairs.compare(oid)
+    else:
+        mender.settle(oid, lambda _: ended.set())
+        await ended.wait()
+
+    assert scene.stored(0, oid)[:512].count(b"n") == 512
 
 
 @pytest.mark.anyio

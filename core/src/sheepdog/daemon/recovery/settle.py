@@ -208,7 +208,7 @@ class Mender:
             answer = await self.read_copy(node, key, placement)
             if answer.content is not None:
                 logger.info("oid=%016x: replacing the local replica with that of node=%s", key.oid, node.text)
-                return await self.store_own(key, answer.content, placement.object_bytes, reserved=answer.reserved)
+                return await self.store_own(key, answer.content, placement, reserved=answer.reserved)
         logger.error("oid=%016x: no intact replica is left", key.oid)
         return Result.EIO
 
@@ -217,10 +217,13 @@ class Mender:
         base = partial(differences.content_of, self._shards.store, key)
         return await self._finder.ask(node, key, placement, self._state.epoch, base=base)
 
-    async def store_own(self, key: ShardKey, content: Buffer, size: int, *, reserved: bool) -> int:
-        """Our shard is replaced."""
+    async def store_own(self, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool) -> int:
+        """Our shard is replaced, unless the ring has changed: another primary may have written to it since."""
+        if placement.ring is not self._state.ring:
+            return Result.OLD_NODE_VER
+        size = placement.object_bytes if placement.identical else placement.shard_bytes
         sparse = self._state.sparse(key.oid, reserve=reserved)
-        return await self._keep.store(key, content, max(size, len(content)), sparse=sparse, replace=True)
+        return await self._keep.store(key, content, size, sparse=sparse, replace=True)
 
     async def push_copy(
         self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
@@ -410,12 +413,9 @@ class Mender:
         """The holder of that strip has it."""
         key = ShardKey(oid, index)
         node = placement.holders[index]
-        size = max(placement.shard_bytes, len(strip))
         logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)
         if node == self._state.me.id:
-            if placement.ring is not self._state.ring:
-                return Result.OLD_NODE_VER
-            return await self.store_own(key, strip, size, reserved=reserved)
+            return await self.store_own(key, strip, placement, reserved=reserved)
         first = strip if len(strip) <= PUSH_BYTES_MAX else memoryview(strip)[:PUSH_BYTES_MAX]
         if len(first) < len(strip):
             self._standing.unsettled.oids[oid] = (

@@ -277,7 +277,7 @@ class Repairs:
         if content is None or hashlib.sha1(content, usedforsecurity=False).digest() != digest:
             raise TransportError(f"oid={oid:016x} has changed on node {source.text} since it was compared")
         if target == self._state.me.id:
-            result = await mender.store_own(key, content, placement.object_bytes, reserved=found.reserved)
+            result = await mender.store_own(key, content, placement, reserved=found.reserved)
         else:
             result = await mender.push_copy(target, key, content, placement, reserved=found.reserved, mark=False)
             if not result:
