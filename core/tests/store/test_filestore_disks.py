@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.errors import ConfigError, ObjectNotFound, StoreDeviceError, StoreError
+from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import DiskRing
@@ -473,3 +473,37 @@ def test_places_without_weight(layout):
 
     assert homes(one=0, two=5 << 30) == {"/two"}
     assert homes(one=0, two=0) == {"/one", "/two"}
+
+
+@pytest.mark.parametrize("change", ["write", "durable write", "discard", "create"])
+def test_a_reader_moves_a_file_under_a_change(make, tmp_path, monkeypatch, change):
+    """A disk is plugged in the middle of the change, and a reader takes the old content there."""
+    store, durable = make(tmp_path / "one"), change != "write"
+    for key in KEYS:
+        put(store, key, b"old")
+    store.add_disk(str(tmp_path / "two"))
+    key = next(iter(store.misplaced()))
+    store.remove_disk(str(tmp_path / "two"))
+    opened = os.open
+
+    def interrupted(*what):
+        monkeypatch.setattr(os, "open", opened)
+        fd = opened(*what)
+        store.add_disk(str(tmp_path / "two"))
+        assert get(store, key) == b"old"
+        return fd
+
+    if change == "discard":
+        store.write(key, b"old", offset_bytes=0, durable=False)  # the discard then opens the file only once
+    monkeypatch.setattr(os, "open", interrupted)
+    if change == "discard":
+        store.discard(key, offset_bytes=0, length_bytes=3, durable=durable)
+    elif change == "create":
+        try:
+            put(store, key, b"new")
+        except StoreBusy:
+            put(store, key, b"new")
+    else:
+        store.write(key, b"new", offset_bytes=0, durable=durable)
+
+    assert get(store, key) == (bytes(3) if change == "discard" else b"new")

@@ -8,8 +8,8 @@ a disk that was pulled, moved or unmounted shows at the next call. *The common c
 everything rare (an object on another disk than the ring says, a missing file, a full disk) starts from an ``OSError``.
 
 An object that lies on another disk than the ring says, because the set of disks changed, is moved when it is first
-used. While there is more than one disk, everything that makes, moves or removes a name holds one lock, so that a move
-started by a reader cannot bring back what a mutator has just replaced.
+used. Everything that makes, moves or removes a name holds one lock, so that a move started by a reader
+cannot bring back what a mutator has just replaced.
 """
 
 from __future__ import annotations
@@ -194,10 +194,7 @@ class FileStore(DirectFiles):
         temporary = self._temporary(path)
 
         def become(durable: bool) -> None:
-            with self._names:
-                if self._paths is not paths:
-                    raise StoreBusy(f"{file_name(key)}: the disks have changed")
-                self._become(paths, key, temporary, path)
+            self._become(paths, key, temporary, path)
             self._named(path, durable)
 
         def open_shard(other: ShardKey) -> int:
@@ -207,11 +204,9 @@ class FileStore(DirectFiles):
 
     def _become(self, paths: Paths, key: ShardKey, temporary: str, path: str) -> None:
         """The temporary file is the one live version."""
-        if len(paths.disks) == 1:
-            os.rename(temporary, path)
-            self._drop(path)
-            return
         with self._names:
+            if self._paths is not paths:
+                raise StoreBusy(f"{file_name(key)}: the disks have changed")
             os.rename(temporary, path)
             self._drop(path)
             for disk in paths.disks_for(key)[1:]:
@@ -221,7 +216,7 @@ class FileStore(DirectFiles):
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         if durable or self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
-            self._anywhere(key, lambda path: self._write_slowly(path, key, memoryview(data), offset_bytes, durable))
+            self._change(key, lambda path: self._write_slowly(path, key, memoryview(data), offset_bytes, durable))
         else:
             # Not ``self.try_write``: that of a subclass may come here.
             while not FileStore.try_write(self, key, data, offset_bytes=offset_bytes):
@@ -231,7 +226,8 @@ class FileStore(DirectFiles):
         if self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
             return True
-        path = self._paths[key]
+        paths = self._paths
+        path = paths[key]
         if path not in self._written.paths and self._written.crowded:
             return False
         try:
@@ -247,10 +243,19 @@ class FileStore(DirectFiles):
             raise self._trouble(error, key) from error
         finally:
             self._written.keep(path, fd)
+        if self._paths is not paths:  # as in ``_change``
+            self._write_elsewhere(key, memoryview(data), offset_bytes)
         return True
 
+    def _change(self, key: ShardKey, change: Callable[[str], None]) -> None:
+        """Repeats the change if the disks have changed meanwhile: a reader may have moved the file without it."""
+        paths = None
+        while paths is not self._paths:
+            paths = self._paths
+            self._anywhere(key, change)
+
     def _write_elsewhere(self, key: ShardKey, data: memoryview, offset: int) -> None:
-        self._anywhere(key, lambda path: self._write_slowly(path, key, data, offset, False))
+        self._change(key, lambda path: self._write_slowly(path, key, data, offset, False))
 
     def _write_slowly(self, path: str, key: ShardKey, data: memoryview, offset: int, durable: bool) -> None:
         if not durable:
@@ -275,7 +280,7 @@ class FileStore(DirectFiles):
             io.discard_range(path, offset_bytes, length_bytes)
 
         self._written.make_room()
-        self._anywhere(key, change)
+        self._change(key, change)
         if durable:
             self.sync((key,))
 
