@@ -282,3 +282,28 @@ def test_rename_before_the_outage(monkeypatch, absent):
             assert [volume.name for volume in await api(simulation, number).list_volumes()] == ["new"]
 
     simulate(1, scenario)
+
+
+@pytest.mark.parametrize("order", [(2, 1, 0), (2, 0), (1, 2, 0)], ids=str)
+def test_epoch_that_only_the_absent_host_logged(order):
+    """The others continue under the same number. After the next outage their epoch counts, whoever starts first."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        epoch = scene.sheep(2).state.epoch + 1
+        scene.sheep(1).control.membership.log.write = lambda *_: trio.sleep_forever()
+        await simulation.kill(0, power=True)
+        await simulation.until(lambda: scene.sheep(2).state.epoch == epoch, "the next epoch")
+        await scene.crash()
+        await scene.start(0, 1)
+        await simulation.settled()
+        await scene.write(b"2")
+        await trio.sleep(3)
+        await scene.crash()
+        await scene.start(*order)
+        await simulation.settled()
+
+        assert await scene.read() == {b"2"}
+        assert [scene.stored(number) for number in order] == [{b"2"}] * len(order)
+
+    run(scenario, nosync=False)

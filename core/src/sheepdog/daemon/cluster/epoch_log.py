@@ -2,6 +2,9 @@
 
 Epochs that began while this sheep was not there are asked from other members. The times of epochs are made equal on all
 members (``stamp``), so that every sheep tells the same history.
+
+Two epochs can have the same number: one that an outage cut off before the other hosts had logged it, and the one in
+which those hosts continued. The later one counts.
 """
 
 from __future__ import annotations
@@ -13,12 +16,13 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
+from sheepdog.daemon.cluster.messages import Greeting
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
-from sheepdog.model.epochs import EpochRecord
+from sheepdog.model.epochs import EpochRecord, epoch_after
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.model.ring import Ring
 from sheepdog.wire.header import Request
@@ -31,6 +35,10 @@ RECORD_BYTES_MAX = max(mode.nodes_max * mode.record_bytes for mode in VnodeMode)
 STAMPED_EPOCHS = 4  # how many of the newest epochs the oldest member states the time of
 
 
+def _ids(nodes: Sequence[Node]) -> set[NodeId]:
+    return {node.id for node in nodes}
+
+
 class EpochLog:
     """Config and epochs of one sheep. Everything is on disk when a method returns."""
 
@@ -39,6 +47,7 @@ class EpochLog:
         self.own_epoch = 0  # the newest epoch that this sheep took part in
         self.clean = False  # the last run ended in an orderly shutdown
         self._doubtful = 0  # logged epochs up to this one may be of a history that a forced recovery cut off
+        self._agreed: dict[int, set[NodeId]] = {}  # the members of an epoch that another log may tell differently
         self._times: dict[int, int] = {}
         self._state = state
         self._backend = backend
@@ -121,18 +130,31 @@ class EpochLog:
         self._times[epoch] = time
         self.own_epoch = epoch
 
-    async def catch_up(self, before: tuple[Node, ...], epoch: int, *, gateway: bool) -> None:
+    def is_newer(self, greeting: Greeting, members: Sequence[Node]) -> bool:
+        """Whether the joiner's epoch supersedes that of the waiting cluster, which has these members."""
+        epoch = self._state.epoch
+        if greeting.epoch == epoch and _ids(greeting.members) != _ids(members):
+            return greeting.epoch_time > self.time(epoch)
+        return epoch_after(greeting.epoch, epoch)
+
+    async def catch_up(self, before: tuple[Node, ...], epoch: int, *, lifted: bool, gateway: bool) -> None:
         """Makes the directory one of the running cluster. What it holds of a missed epoch or another cluster goes.
 
         :param before: the members of the epoch whose data is valid.
-        :param epoch: the newest epoch of the cluster.
+        :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
         """
-        state, backend = self._state, self._backend
+        state, backend, valid = self._state, self._backend, epoch - lifted
         if self.own_ctime == state.ctime:
             if self.own_epoch and all(node.id != state.me.id for node in before):
+                ours = await self.read(valid) if self.own_epoch >= valid > 1 else None
+                if ours is not None and _ids(ours.nodes) != _ids(before):
+                    # Recovery would take our shards for those of the cluster's epoch with that number.
+                    await self.forget(valid - 1)
+                    self.own_epoch = valid - 1
                 # We missed an epoch: what we hold may be outdated, but others may need it.
                 await backend.recovery.retire_outdated(self.own_epoch, before, epoch)
             await self.forget(epoch)
+            self._agreed = {valid: _ids(before)}
         else:
             await self.forget(0)
             if not gateway:
@@ -143,7 +165,7 @@ class EpochLog:
         """No epoch above ``after`` is logged."""
         storedir = self._backend.storedir
         await self._backend.executor.run(partial(storedir.remove_epochs, after))
-        self._doubtful = min(self.own_epoch, after)
+        self._doubtful, self._agreed = min(self.own_epoch, after), {}
         self._times = {epoch: time for epoch, time in self._times.items() if epoch <= after}
 
     # ---- times
@@ -235,7 +257,9 @@ class EpochLog:
             try:
                 response = await self._peers.call(node, request)
                 if response.result == Result.SUCCESS:
-                    return EpochRecord.unpack(bytes(response.body), self._state.mode)
+                    record = EpochRecord.unpack(bytes(response.body), self._state.mode)
+                    if epoch not in self._agreed or self._agreed[epoch] == _ids(record.nodes):
+                        return record
             except (TransportError, ProtocolError):
                 continue  # another member may know
         return None

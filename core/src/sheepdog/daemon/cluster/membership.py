@@ -48,7 +48,6 @@ from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.disk_classes import NO_CLASSES
-from sheepdog.model.epochs import epoch_after
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring, weighted_ring
 from sheepdog.model.vdi_state import VdiState
@@ -454,7 +453,7 @@ class Membership(SessionKeeper):
         if (
             state.status is ClusterStatus.WAIT
             and greeting.ctime
-            and (not state.ctime or (greeting.ctime == state.ctime and epoch_after(greeting.epoch, state.epoch)))
+            and (not state.ctime or (greeting.ctime == state.ctime and self.log.is_newer(greeting, self.epoch_nodes)))
         ):
             adopt_configuration(state, greeting)
             state.epoch, self.epoch_nodes, self.classes = greeting.epoch, greeting.members, greeting.classes
@@ -675,7 +674,7 @@ class Membership(SessionKeeper):
         if reason := await self.guard.prepare(before, epoch - lifted):
             self._refusal = reason  # ends the session also where the error is caught
             raise JoinRefused(reason)
-        await self.log.catch_up(before, epoch, gateway=self.gateway)
+        await self.log.catch_up(before, epoch, lifted=lifted, gateway=self.gateway)
         await self.guard.serving()
         self._serving = True
 
