@@ -217,11 +217,12 @@ def test_a_failed_replacement_leaves_the_record_to_the_next_change(tmp_path, mon
         assert get(store, KEYS[0]) == NEW
 
 
-def test_a_file_that_could_not_be_opened_does_not_outlive_a_write(tmp_path, monkeypatch):
-    """The process had no descriptor for it. The migration would make a record of the outdated checksums."""
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.EIO], ids=errno.errorcode.get)
+def test_a_file_that_could_not_be_opened_does_not_outlive_a_write(tmp_path, monkeypatch, code):
+    """The error has passed later. The migration would make a record of the outdated checksums."""
 
     def refuse(*_):
-        raise OSError(errno.EMFILE, "Too many open files")
+        raise OSError(code, os.strerror(code))
 
     with monkeypatch.context() as patch:
         patch.setattr(SavedSums, "use", lambda *_: None)

@@ -104,6 +104,8 @@ class ChecksumFiles:
         self._noting = threading.Lock()  # of the set; held for moments
         self._flushing = threading.Lock()
         self._failing = False
+        self.unreadable: set[ShardKey] = set()
+        """The live shards whose file could not be read. It may be readable later, so a change has to drop it."""
         try:
             os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
         except OSError as error:
@@ -210,10 +212,18 @@ class ChecksumFiles:
 
     def load(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
         """What is noted of the shard, if anything is."""
-        found = _read(self._path(key, epoch), key, self.generation)
+        found = self._load(self._path(key, epoch), key, epoch, self.generation)
         if found is None and (former := self._former.path(key, epoch)) is not None:
-            found = _read(former, key, self._former_generation)
+            found = self._load(former, key, epoch, self._former_generation)
         return found
+
+    def _load(self, path: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
+        try:
+            return _read(path, key, generation)
+        except OSError:
+            if epoch is None:
+                self.unreadable.add(key)
+            return None
 
     def lacks(self, key: ShardKey) -> bool:
         """Whether the live shard has no file, and none that a power loss could bring back."""
@@ -259,6 +269,8 @@ class ChecksumFiles:
         self._remove(self._path(key, epoch))
         if (former := self._former.path(key, epoch)) is not None:
             self._remove(former)
+        if epoch is None:
+            self.unreadable.discard(key)
 
     def _remove(self, path: str) -> None:
         try:
@@ -379,21 +391,27 @@ def stored_generation(base: str) -> int:
 
 def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
     """As ``ChecksumFiles.load``, for a stopped sheep."""
-    return _read(os.path.join(base, DIRECTORY, name_of(key, epoch)), key, generation) if generation else None
+    try:
+        return _read(os.path.join(base, DIRECTORY, name_of(key, epoch)), key, generation) if generation else None
+    except OSError:
+        return None
 
 
 def _read(path: str, key: ShardKey, generation: int) -> Saved | None:
     """What the file says of the shard, if it is whole and of this generation.
 
     :raises StoreBusy: it cannot be read for now. A shard that seemed to have no file would change without dropping it.
+    :raises OSError: it cannot be read for another reason.
     """
     try:
         with open(path, "rb") as file:
             return unpack_saved(file.read(), key, generation)
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        return None
     except OSError as error:
         if error.errno in _BUSY:
             raise _trouble(error, f"{path} cannot be read") from error
-        return None
+        raise
 
 
 def pack_saved(what: Saved, key: ShardKey, generation: int) -> bytes:

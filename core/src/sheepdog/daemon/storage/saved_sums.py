@@ -32,6 +32,7 @@ class SavedSums:
         self._unvisited: Iterator[tuple[ShardKey, int | None]] = iter(())
         self.durable, self.started_ns = files.durable, files.started_ns
         self.renew, self.drop_stale = files.renew, files.drop_stale
+        self.unreadable = files.unreadable
         self.renaming: set[ShardKey] = set()
         """The shards that are being marked stale or revived. Their files have the new name before they do."""
 

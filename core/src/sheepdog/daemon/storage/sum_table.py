@@ -124,7 +124,7 @@ class SumTable:
                 if found is not None:
                     state = KnownSums.of(found)
                 else:
-                    state = KnownSums(self.engine.size(key), None, saved=False)
+                    state = KnownSums(self.engine.size(key), None, saved=key in self._files.unreadable)
                 self._put(key, state)
             return state
 
