@@ -9,17 +9,20 @@ from types import SimpleNamespace
 
 import pytest
 
+from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
-from sheepdog.daemon.storage.journal_files import TAIL_ENTRIES, JournalFile
+from sheepdog.daemon.storage.journal import Journal
+from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, TAIL_ENTRIES, JournalFile, replay
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
@@ -310,3 +313,58 @@ def test_a_replacement_does_not_wait_for_later_entries(node, monkeypatch):
     journal.close(remove=False)
 
     assert not stuck
+
+
+def test_a_discard_after_logged_writes_flushes_the_marks(node):
+    """It flushes the replica at once, and has no entry that could stand in for its mark."""
+    flushes = []
+    node.store.log.flush_marks_with(lambda: flushes.append(1))
+    node.store.discard(key(999), offset_bytes=0, length_bytes=BLOCK, durable=False)
+    node.store.sync([key(999)])
+
+    assert flushes
+
+
+def receive(store, one):
+    incoming = store.receive(one, SIZE, sparse=True)
+    try:
+        incoming.write(DATA * 16, offset_bytes=0)
+        incoming.finish(durable=True)
+    finally:
+        incoming.discard()
+
+
+@pytest.mark.parametrize("make", [revive, receive])
+@pytest.mark.parametrize("change", ["write with -j", "group commit with -j", "erasure-coded write"])
+def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatch, make, change):
+    """The shard exists although its commit has failed. A replay would skip the write if a crash undid the shard."""
+
+    def refuse(_):
+        raise StoreFull("no space")
+
+    root, coded = tmp_path / "node", change == "erasure-coded write"
+    root.mkdir()
+    one, packs = ShardKey(key(1).oid, 2) if coded else key(1), thin_store(root / "disk")
+    log = SmallWriteLog(str(root), synced=True, size_bytes=2 << 20) if coded else Journal(str(root), 2 << 20)
+    create(packs, one, DATA * 16, durable=True)
+    packs.retire(one, 3)
+    packs.sync_stale()
+    store = local(packs).with_small_writes(log) if coded else local(packs).with_journal(log)
+    with monkeypatch.context() as patch, pytest.raises(StoreFull):
+        patch.setattr(PackDisk, "commit", refuse)
+        make(store, one)
+    if coded:
+        record = Record(1, 1, 1, one, ((0, DATA[:3]),), ())
+        assert store.log.write_strips([StripChange(record, 1, ((0, b"new"),))]) == [None]
+    elif change == "write with -j":
+        store.write(one, b"new", offset_bytes=0, durable=True)
+    else:
+        store.write(one, b"new", offset_bytes=0, durable=False)
+        store.sync([one])
+    crashed = shutil.copytree(root, tmp_path / "crashed", ignore=shutil.ignore_patterns("reserve"))
+    log.finish()
+    store.close()
+
+    with closing(thin_store(crashed / "disk")) as again:
+        replay(str(crashed), again, block_size_shift=22, name=SMALL_WRITES if coded else JOURNAL, sparse=True)
+        assert get(again, one) == b"new" + (DATA * 16)[3:]

@@ -9,8 +9,20 @@ from dataclasses import dataclass
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
+from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal, replay
+from sheepdog.daemon.storage.journal_files import (
+    JOURNAL,
+    SMALL_WRITES,
+    JournalFile,
+    Left,
+    file_paths,
+    left_journal,
+    read_entries,
+    replay,
+)
+from sheepdog.daemon.storage.log_ends import LogEnds
+from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.errors import StoreDeviceError, StoreFull
@@ -19,7 +31,7 @@ from sheepdog.model.journal_entry import JournalKind
 from sheepdog.model.node import NodeId
 from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
-from sheepdog.testing.kits.store import StoreKit
+from sheepdog.testing.kits.store import StoreKit, get
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 
 MiB = 1 << 20
@@ -440,3 +452,59 @@ def test_a_slow_change_does_not_wait_for_itself(machine, tmp_path, monkeypatch, 
     journal.close(remove=False)
 
     assert not stuck
+
+
+def test_the_end_of_an_unflushed_log_is_not_recorded(tmp_path):
+    """A power loss under -n may cut the log short. A durable start must not take that for damage."""
+    for synced in (True, False):
+        log = SmallWriteLog(str(tmp_path), synced=synced, size_bytes=2 * MiB)
+        log.ends.wanted = lambda synced=synced: synced
+        log.get().meet_primary(1, 1)
+        log.made.commit()
+        log.made.close(remove=synced)
+    os.truncate(file_paths(str(tmp_path), SMALL_WRITES)[0], 0)
+
+    assert not read_entries(str(tmp_path), SMALL_WRITES, LogEnds(str(tmp_path), SMALL_WRITES, lambda: True))
+
+
+class Killed(BaseException):
+    """The process ends here."""
+
+
+@pytest.mark.parametrize("occasion", ["log failure", "start with -j", "start without -j"])
+def test_the_older_file_is_removed_first(tmp_path, monkeypatch, occasion):
+    """After a crash between the two removals, a replay of the older file alone would undo acknowledged writes."""
+    base, store, key = str(tmp_path), MemoryStore(OPTIONS, MemoryMedium()), ShardKey(OTHER.oid)
+    name = JOURNAL if occasion == "start without -j" else SMALL_WRITES
+    store.create(key, b"new", offset_bytes=0, size_bytes=MiB, sparse=False, durable=True)
+    journal = Journal(base, 2 * MiB, name=name)
+    journal.add(JournalKind.STORE, key, bytes(600_000))  # fills the first file, which the newest entry gets again
+    journal.add(JournalKind.STORE, key, b"old" * 200_000, applying=True)  # its file is not emptied
+    journal.add(JournalKind.STORE, key, b"new" * 200_000)
+    journal.commit()
+    if occasion != "log failure":
+        journal.close(remove=False)
+    unlink = os.unlink
+
+    def unlink_and_die(path):
+        unlink(path)
+        raise Killed
+
+    def refuse(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(os, "unlink", unlink_and_die)
+        if occasion == "log failure":
+            patch.setattr(JournalFile, "append", refuse)
+            journal.add(JournalKind.FORGET, OTHER)
+            journal.commit()
+        elif occasion == "start with -j":
+            log = SmallWriteLog(base, synced=True)
+            log.replay(store, block_size_shift=22)
+            log.remove()
+        else:
+            start_journal(SheepConfig(base=base, disks=(base,)), store, block_size_shift=22)
+    replay(base, store, block_size_shift=22, name=name)
+
+    assert get(store, key)[:3] == b"new"

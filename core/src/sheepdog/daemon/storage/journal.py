@@ -370,7 +370,8 @@ class Journal:
                 done += 1
             if buffers:
                 file.append(buffers, length)
-                self._ends.appended(self._place(file), batch[done - 1].number)
+                if self.synced:  # otherwise a power loss could leave the record ahead of the file
+                    self._ends.appended(self._place(file), batch[done - 1].number)
                 with self._lock:
                     file.keys.update(keys)
                     file.last_number = self._durable = batch[done - 1].number
@@ -583,7 +584,8 @@ class Journal:
     def _remove_files(self) -> None:
         self.gone = True
         self._ends.emptying((0, 1), max(file.last_number for file in self._files))
-        for file in self._files:
+        # The older file first: a replay of it alone would undo the changes of the newer one.
+        for file in self._files if self._active else reversed(self._files):
             try:
                 file.remove()
             except OSError as error:

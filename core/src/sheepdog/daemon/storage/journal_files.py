@@ -275,6 +275,15 @@ def replay(
         ) from error
 
 
+def remove_replayed(directory: str, name: str, left: Left) -> None:
+    """Removes both files, the older one first: a replay of it alone would undo the changes of the newer one."""
+    paths = file_paths(directory, name)
+    for path in (paths[left.first], paths[1 - left.first]):
+        if os.path.exists(path):
+            os.unlink(path)
+            sync_directory(directory)
+
+
 def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | None = None) -> list[JournalEntry]:
     """The entries that a replay applies, in order.
 

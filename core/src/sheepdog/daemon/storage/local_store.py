@@ -118,7 +118,7 @@ class LocalStore(ObjectStore):
                 self.sync(keys)
 
     def sync_stale(self) -> None:
-        (self.small_writes or self.engine).sync_stale()
+        (self.log or self.engine).sync_stale()
 
     def files_to_flush(self, keys: Sequence[ShardKey]) -> int:
         """How many of these shards ``sync`` would flush one by one, instead of with one append to the log."""

@@ -233,13 +233,12 @@ def start_journal(
             journal_files.replay(directory, store, block_size_shift=shift, left=left, ends=ends, sparse=sparse)
     if options is not None:
         return Journal(directory, options.size_bytes, left=left, ends=ends)
-    if ends is not None and left_journal(directory):
-        ends.emptying((0, 1))
-    for path in file_paths(directory):
-        if os.path.exists(path):
-            if leaving is not None:
-                leaving(left)
-                leaving = None
+    if left_journal(directory):
+        if ends is not None:
+            ends.emptying((0, 1))
+        if leaving is not None:
+            leaving(left)
+        for path in filter(os.path.exists, file_paths(directory)):
             logger.warning("removing %s, left by an earlier run with a journal", path)
-            os.unlink(path)
+        journal_files.remove_replayed(directory, JOURNAL, left)
     return None

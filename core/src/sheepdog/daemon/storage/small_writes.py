@@ -29,8 +29,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from sheepdog.contracts.incoming import Incoming
@@ -108,9 +107,7 @@ class SmallWriteLog:
     def remove(self) -> None:
         """No file is there; for after something else has taken over what they say."""
         self.ends.emptying((0, 1), self.left.number)
-        for path in file_paths(self._directory, SMALL_WRITES):
-            if os.path.exists(path):
-                os.unlink(path)
+        journal_files.remove_replayed(self._directory, SMALL_WRITES, self.left)
 
     def _make(self) -> Journal:
         made = Journal(
@@ -166,12 +163,6 @@ class SmallWrites(StripLog):
 
     def __init__(self, checked: Checksums | ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
         super().__init__(checked, engine, log)
-        self._past_lock = threading.Lock()  # held for moments
-        self._past_log: dict[ShardKey, object] = {}
-        """The replicas with changes that are neither logged nor flushed, each with a token of its last change."""
-        self._making: set[ShardKey] = set()
-        self._revived: dict[ShardKey, object] = {}
-        """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
         self._log = log
 
     @property
@@ -207,19 +198,6 @@ class SmallWrites(StripLog):
         elif not number:
             return
         journal.commit()
-
-    @contextmanager
-    def making(self, keys: Sequence[ShardKey]) -> Iterator[None]:
-        """The caller creates these shards. They exist before they are logged or flushed, and may after an error."""
-        self._making.update(keys)
-        try:
-            yield
-        except BaseException:
-            for key in keys:
-                self._note_past(key)
-            raise
-        finally:
-            self._making.difference_update(keys)
 
     def _survives(self, source: ShardKey) -> bool:
         """Whether a replay would find the replica as it is now, which an entry that shares its blocks relies on."""
@@ -332,11 +310,8 @@ class SmallWrites(StripLog):
         for key in keys:
             self._void(key, gone=True)
 
-    def _note_past(self, key: ShardKey) -> None:
-        """Records a change that is not logged. Called after it, because a flush meanwhile may not include it."""
-        if self._log.of_copies:
-            with self._past_lock:
-                self._past_log[key] = object()
+    def _logs(self, key: ShardKey) -> bool:
+        return self._log.of_copies if key.index == REPLICA else self._log.synced
 
     def _forget_copy(self, key: ShardKey) -> None:
         """Voids the entries of a replica that has been replaced or removed.
@@ -366,6 +341,7 @@ class SmallWrites(StripLog):
     def _changed_past(self, key: ShardKey, *, logged: bool, durable: bool) -> None:
         """Follows a change of a replica that is not logged. :param logged: the log has older changes of it."""
         if logged:
+            self._log.flush_marks()  # no entry stands in for the mark of this change
             self._checked.sync((key,))  # with what was logged, which is not to be replayed over these bytes
             self._forget_copy(key)
         elif not durable:
@@ -432,17 +408,7 @@ class SmallWrites(StripLog):
 
     def revive(self, key: ShardKey, epoch: int) -> None:
         self._void(key)
-        with self.making((key,)):
-            self._checked.revive(key, epoch)
-            with self._past_lock:
-                if self._log.of_copies and key not in self._past_log:
-                    self._revived[key] = self._past_log[key] = object()
-
-    def sync_stale(self) -> None:
-        with self._past_lock:
-            revived, self._revived = self._revived, {}
-        self._engine.sync_stale()
-        self._flushed(revived)
+        self._revive(key, epoch)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
         self._void(key)
@@ -470,13 +436,6 @@ class SmallWrites(StripLog):
             log.flush_marks()
             self._checked.sync(past)
             self._flushed(changes)
-
-    def _flushed(self, changes: dict[ShardKey, object]) -> None:
-        """:param changes: the tokens from before the flush, because another change may have come during it."""
-        with self._past_lock:
-            for key, change in changes.items():
-                if change is not None and self._past_log.get(key) is change:
-                    del self._past_log[key]
 
     @property
     def makes_durable(self) -> bool:

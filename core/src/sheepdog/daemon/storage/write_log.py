@@ -6,8 +6,9 @@ and ``small_writes`` only those that gain by it. Methods that ``ObjectStore`` ha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Protocol
 
@@ -50,6 +51,12 @@ class StripLog:
         # The shards with unflushed changes in place, each with a token of its last change. The token is set after the
         # change, because a flush that runs meanwhile may or may not include it.
         self._dirty: dict[ShardKey, object] = {}
+        self._past_lock = threading.Lock()  # held for moments
+        self._past_log: dict[ShardKey, object] = {}
+        """The shards with changes that are neither logged nor flushed, each with a token of its last change."""
+        self._making: set[ShardKey] = set()
+        self._revived: dict[ShardKey, object] = {}
+        """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
         self.strips_left = journal.strips()  # as the start found them
         journal.serve(self._flush)
 
@@ -79,6 +86,57 @@ class StripLog:
         if number:
             self._journal.commit(number)
 
+    # ---- changes past the log
+
+    def _logs(self, key: ShardKey) -> bool:
+        """Whether an entry can be all that makes a change of this shard durable."""
+        return True
+
+    def _note_past(self, key: ShardKey) -> None:
+        """Records a change that is not logged. Called after it, because a flush meanwhile may not include it."""
+        if self._logs(key):
+            with self._past_lock:
+                self._past_log[key] = object()
+
+    @contextmanager
+    def making(self, keys: Sequence[ShardKey]) -> Iterator[None]:
+        """The caller creates these shards. They exist before they are logged or flushed, and may after an error."""
+        self._making.update(keys)
+        try:
+            yield
+        except BaseException:
+            for key in keys:
+                self._note_past(key)
+            raise
+        finally:
+            self._making.difference_update(keys)
+
+    def _revive(self, key: ShardKey, epoch: int) -> None:
+        with self.making((key,)):
+            self._checked.revive(key, epoch)
+            with self._past_lock:
+                if self._logs(key) and key not in self._past_log:
+                    self._revived[key] = self._past_log[key] = object()
+
+    def sync_stale(self) -> None:
+        with self._past_lock:
+            revived, self._revived = self._revived, {}
+        self._engine.sync_stale()
+        self._flushed(revived)
+
+    def _flush_past(self, keys: Iterable[ShardKey]) -> None:
+        """Flushes those that a crash could undo, because a replay skips the entries of a missing shard."""
+        if self._past_log and (changes := {key: self._past_log.get(key) for key in keys if key in self._past_log}):
+            self._checked.sync(changes)
+            self._flushed(changes)
+
+    def _flushed(self, changes: dict[ShardKey, object]) -> None:
+        """:param changes: the tokens from before the flush, because another change may have come during it."""
+        with self._past_lock:
+            for key, change in changes.items():
+                if change is not None and self._past_log.get(key) is change:
+                    del self._past_log[key]
+
     # ---- strips
 
     def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
@@ -88,6 +146,7 @@ class StripLog:
         """
         assert len({change.record.key for change in changes}) == len(changes), "a batch has one change for a shard"
         journal = self._journal
+        self._flush_past(change.record.key for change in changes)
         redos = [change.staged is not None or self._redo(change) for change in changes]
         for change, redo in zip(changes, redos, strict=True):
             if not redo:
@@ -197,6 +256,7 @@ class JournaledWrites(StripLog):
 
     def _settle(self, number: int, key: ShardKey) -> None:
         """Makes the change with that entry durable: by the journal, or by a flush if the journal has failed."""
+        self._flush_past((key,))
         if not number or not self._journal.commit(number):
             self._checked.sync([key])
 
@@ -245,7 +305,8 @@ class JournaledWrites(StripLog):
         """Flushes a shard that has arrived in chunks instead of logging it, and voids its older entries."""
         self._journal.drop_strip(key)
         try:
-            incoming.finish(durable=True)
+            with self.making((key,)):
+                incoming.finish(durable=True)
         finally:
             self._dirty[key] = object()
         self._leave(key)
@@ -305,7 +366,7 @@ class JournaledWrites(StripLog):
         self._set_apart(key, lambda: self._checked.retire(key, epoch))
 
     def revive(self, key: ShardKey, epoch: int) -> None:
-        self._set_apart(key, lambda: self._checked.revive(key, epoch))
+        self._set_apart(key, lambda: self._revive(key, epoch))
 
     def _set_apart(self, key: ShardKey, change: Callable[[], None]) -> None:
         if not self._journal.mentions(key):
@@ -321,9 +382,12 @@ class JournaledWrites(StripLog):
     def wipe(self) -> None:
         self._checked.wipe()
         self._dirty.clear()
+        self._past_log.clear()
         self._journal.reset()
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
+        keys = tuple(keys)
+        self._flush_past(keys)
         if not self._journal.commit():
             self._checked.sync(keys)
 
