@@ -577,11 +577,14 @@ class Container:
             if now is not None and same(now, onode):
                 await self._replace(map_, now.name, Found(slot, now), None, None)  # ``at`` gives no extents
 
-    async def touch(self, found: Found, extents: tuple[Extent, ...] | None = None) -> Found:
+    async def touch(
+        self, found: Found, extents: tuple[Extent, ...] | None = None, allocator: HeldMap | None = None
+    ) -> Found:
         """A hidden onode without inline data has the present time, and these extents if any are given.
 
         All else is taken from the stored onode, which is newer than ``found`` after a write that only seemed to fail.
 
+        :param allocator: the hold under which the extents were taken. Whoever holds it next frees unclaimed ones.
         :raises Changed: it is gone or condemned.
         """
         async with self._exclusive(found.onode.name) as map_:
@@ -591,6 +594,8 @@ class Container:
             onode = replace(now.onode, modified=self.now())
             if extents is not None:
                 onode = replace(onode, extents=extents, size=sum(one.length for one in extents), inline=False)
+            if allocator is not None:
+                allocator.has(0)  # or it raises
             await self._write(map_, now.slot, onode)
         return Found(now.slot, onode)
 

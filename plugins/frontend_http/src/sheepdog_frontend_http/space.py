@@ -2,7 +2,8 @@
 
 Every block in use belongs to exactly one onode of the container, perhaps a hidden one. Taking and freeing blocks
 touches the table of free space, the volume's map and that onode. What is being done is written down first (``Intent``),
-and whoever is next to hold the volume ends it.
+and whoever is next to hold the volume ends it. A sheep that has left the cluster for a moment has lost its hold, and
+its blocks may belong to another object by then. So each step first checks the hold (``HeldMap.has`` raises).
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ class Space:
             await map_.add([0])
 
     async def take(
-        self, count: int, after: int, slot: int, change: int, claim: Callable[[int, int], Awaitable[None]]
+        self, count: int, after: int, slot: int, change: int, claim: Callable[[int, int, HeldMap], Awaitable[None]]
     ) -> tuple[int, int]:
         """(first block, blocks) that belong to an onode now: neighbours, at most ``count``.
 
         :param after: a block that the file would go on with.
         :param slot: of the onode, ``change`` its number.
-        :param claim: writes them down there.
+        :param claim: writes them down there, unless the hold is lost by then.
         :raises StoreFull: none is free.
         """
         async with self.holding() as map_:
@@ -61,11 +62,11 @@ class Space:
             except ValueError as error:
                 raise StoreFull(str(error)) from None
             intent = Intent(frees=False, slot=slot, change=change, start=first, count=taken)
-            await self._intend(intent)
-            await self._save(intent)
+            await self._intend(map_, intent)
+            await self._save(map_, intent)
             await map_.add(range(first, first + taken))
-            await claim(first, taken)
-            await self._intend(None)
+            await claim(first, taken, map_)
+            await self._intend(map_, None)
         return first, taken
 
     async def free(self, slot: int, change: int) -> None:
@@ -81,20 +82,21 @@ class Space:
                 if not extents:
                     return
                 batch = list(islice(_blocks(extents), removed, removed + REMOVALS_MAX))
+                map_.has(0)
                 await self.volume.remove(batch)
                 removed += len(batch)
                 if removed == sum(one.count for one in extents):
                     intent = Intent(frees=True, slot=slot, change=change)
-                    await self._intend(intent)
+                    await self._intend(map_, intent)
                     await self._give_back(map_, extents, intent)
                     await self._remove(slot, change)
-                    await self._intend(None)
+                    await self._intend(map_, None)
                     return
 
     async def _give_back(self, map_: HeldMap, extents: Sequence[Extent], intent: Intent) -> None:
         for one in extents:
             self._table.free(one.start, one.count)
-        await self._save(intent)
+        await self._save(map_, intent)
         await map_.drop(list(_blocks(extents)))
 
     @asynccontextmanager
@@ -129,13 +131,15 @@ class Space:
             await self._remove(intent.slot, intent.change)
         elif not intent.frees and not any(one.start <= intent.start < one.start + one.count for one in owned):
             await self._give_back(map_, [Extent(intent.start, intent.count, 0)], intent)
-        await self._intend(None)
+        await self._intend(map_, None)
 
-    async def _intend(self, intent: Intent | None) -> None:
+    async def _intend(self, map_: HeldMap, intent: Intent | None) -> None:
+        map_.has(0)
         await self.volume.write(0, INTENT_AT, NO_INTENT if intent is None else intent.pack())
 
-    async def _save(self, intent: Intent) -> None:
+    async def _save(self, map_: HeldMap, intent: Intent) -> None:
         """The table is stored, as a whole or not at all."""
+        map_.has(0)
         packed = self._table.pack()
         if len(packed) <= PAGE_BYTES:
             await self.volume.write(0, 0, packed)

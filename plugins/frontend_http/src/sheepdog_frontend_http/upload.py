@@ -19,7 +19,7 @@ from typing import Any
 import anyio
 from anyio.abc import TaskGroup
 
-from sheepdog.api import Buffer, SheepdogError
+from sheepdog.api import Buffer, HeldMap, SheepdogError
 from sheepdog_frontend_http.checksums import Checksum
 from sheepdog_frontend_http.container import Container, Found, Gone, insist
 from sheepdog_frontend_http.hidden import UPLOAD
@@ -168,20 +168,20 @@ class Upload:
         self._free = list(range(first + count - 1, first - 1, -1))
         self._more = min(self._more * 2, BLOCKS_MORE_MAX)
 
-    async def _own(self, first: int, count: int) -> None:
+    async def _own(self, first: int, count: int, allocator: HeldMap) -> None:
         extents = list(self._extents)
         last = extents[-1] if extents else None
         if last and last.start + last.count == first:
             extents[-1] = Extent(last.start, last.count + count, (last.count + count) * BLOCK_BYTES)
         else:
             extents.append(Extent(first, count, count * BLOCK_BYTES))
-        await self._renew(tuple(extents))
+        await self._renew(tuple(extents), allocator)
         self._extents = extents
 
-    async def _renew(self, extents: tuple[Extent, ...] | None = None) -> None:
+    async def _renew(self, extents: tuple[Extent, ...] | None = None, allocator: HeldMap | None = None) -> None:
         assert self.source is not None, "blocks belong to an onode"
         began = self._container.services.clock.monotonic()
-        self.source = await self._container.touch(self.source, extents)
+        self.source = await self._container.touch(self.source, extents, allocator)
         self._touched = began
 
     async def touch(self) -> None:
