@@ -19,10 +19,11 @@ from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError, VdiLocked
+from sheepdog.errors import SheepdogError, VdiExists, VdiLocked
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.settings import DETAILS, INCOMPLETE
+from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
 from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
+from sheepdog.toolkit.volume_info import decode_name, encode_name
 
 logger = logging.getLogger(__name__)
 
@@ -154,6 +155,15 @@ class Lookups:
         why = None if tag or snap_id else self.settings.text(INCOMPLETE, name)
         if why is not None:
             raise VdiLocked(f"volume {name.decode(errors='replace')} {why.partition(DETAILS)[0]}")
+
+    def refuse_renaming(self, name: bytes) -> None:
+        """A rename that cannot be completed yet keeps both names, because it will take every volume that has one.
+
+        :raises VdiExists: this is such a name.
+        """
+        for old, intent in self.settings.of(RENAMING).items():
+            if name in (old, encode_name(intent.text or "")):
+                raise VdiExists(f"the rename of {decode_name(old)} to {intent.text} is not complete yet")
 
     async def present(self, vid: int) -> int:
         """The vid that a working volume has now.

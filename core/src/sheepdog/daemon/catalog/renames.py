@@ -69,6 +69,7 @@ class Renames:
                 return
             if (await vdis.lookup(lock, target)).vid or self._called(target):
                 raise VdiExists("a volume or a snapshot of one has that name")
+            vdis.refuse_renaming(target)
             for known_vid in self._called(name):
                 await vdis.header(known_vid)  # an inode that cannot be read cannot be written either
             await vdis.settings.change([Change(RENAMING, name, decode_name(target))])

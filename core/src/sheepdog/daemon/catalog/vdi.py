@@ -191,6 +191,7 @@ class Vdis(Lookups):
     async def _new_volume(
         self, lock: ClusterLock, wanted: VdiRequest, name: bytes, result: LookupResult, disk_class: str
     ) -> InodeHeader:
+        self.refuse_renaming(name)
         header = self.children.new_header(wanted, name, result, None)
         await self._bind(header.copy_policy)
         await self.children.create_volume(header, disk_class)
@@ -214,6 +215,8 @@ class Vdis(Lookups):
         :param working: the volume that becomes a snapshot, 0 when there is none.
         :param last: the lock is released with it.
         """
+        if not working:
+            self.refuse_renaming(name)
         base = wanted.base_vdi_id
         base_header = await self.children.base_header(base)
         if base_header.is_deleted or base in self.state.vdis.deleted:
