@@ -217,16 +217,18 @@ def test_an_unfinished_clone(monkeypatch):
     run(scenario, setup="init")
 
 
-async def outage_in(simulation, monkeypatch, operation):
-    """All storage nodes lose their power when the operation has written the inode of its child."""
-    reached = trio.Event()
+async def outage_in(simulation, monkeypatch, operation, writes=0):
+    """All storage nodes lose their power when the operation has made its child's inode, and so many more writes."""
+    reached, write, allowed = trio.Event(), ChildMaker._write, iter(range(writes))
 
-    async def stall(*_):
+    async def stall(*what):
+        if next(allowed, None) is not None:
+            return await write(*what)
         reached.set()
         await trio.sleep_forever()
 
     with monkeypatch.context() as patch:
-        patch.setattr(ChildMaker, "complete", stall)
+        patch.setattr(ChildMaker, "_write", stall)
         async with trio.open_nursery() as tasks:
             tasks.start_soon(operation)
             await reached.wait()

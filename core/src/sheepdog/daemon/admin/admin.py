@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import cbor2
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.catalog.deletions import DELETED
+from sheepdog.daemon.catalog.pending_children import DELETED
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.vdi_steps import ADDED
 from sheepdog.daemon.cluster import messages

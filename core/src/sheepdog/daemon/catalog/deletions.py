@@ -21,7 +21,7 @@ from typing import Any
 import anyio
 
 from sheepdog.contracts.modules.jobs import Kind, Progress, Work
-from sheepdog.daemon.catalog.pending_children import PendingChildren
+from sheepdog.daemon.catalog.pending_children import DELETED, PendingChildren
 from sheepdog.daemon.catalog.returned_references import ReturnedReferences
 from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
@@ -46,7 +46,6 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 DELETING = "vdi.deleting"  # the volume is no more, but still holds something
-DELETED = "vdi.deleted"
 SEARCHED = "vdi.searched"  # the inodes of deleted volumes were looked at
 
 SEARCH = Work("free-search", "search for interrupted deletions")

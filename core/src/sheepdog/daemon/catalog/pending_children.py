@@ -14,8 +14,10 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from sheepdog.daemon.catalog.deleted_inode import leave_header
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
@@ -23,6 +25,7 @@ from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.ids import inode_oid
@@ -34,6 +37,9 @@ logger = logging.getLogger(__name__)
 PREPARE = "vdi.prepare"  # a child gets its number; the volume it is split off becomes a snapshot
 CREATED = "vdi.created"
 UNDONE = "vdi.undone"  # takes PREPARE back
+DELETED = "vdi.deleted"
+
+READS_AT_ONCE = 32
 
 
 @dataclass(eq=False, repr=False)
@@ -99,33 +105,43 @@ class PendingChildren:
                 return
 
     async def complete(self, lock: ClusterLock, vid: int, pending: PendingChild) -> None:
-        """What is left to do of the child is done."""
+        """What is left to do of the child is done. A clone whose snapshot has gone since an outage is deleted."""
+        if not pending.retired and vid not in self.known and await self._children.has_lost_base(vid, pending):
+            logger.warning("the creation of vid=%x was interrupted and its base is gone, deleting it", vid)
+            header, _ = await read_pending(self._objects, vid)
+            await leave_header(self._objects, vid, header, self._state.anchor_record(vid))
+            await lock.change(DELETED, vid=vid)
+            return
         logger.warning("the creation of vid=%x was interrupted, completing it", vid)
         if pending.retired and not self._state.vdis.readonly(pending.retired):
             state = messages.pack_state(state_of(vid, (await read_pending(self._objects, vid))[0]))
             await lock.change(PREPARE, vid=vid, base=pending.base, retired=pending.retired, state=state)
         if pending.retired == pending.base:
             await self._barrier.wait(drain_vid=pending.base)
-            pending = await self._children.catch_up(vid, pending)
-        header = await self._children.complete(vid, pending)
+        header = await self._children.complete(vid, await self._children.catch_up(vid, pending))
         state = messages.pack_state(state_of(vid, header))
         await lock.change(CREATED, vid=vid, base=pending.base, retired=pending.retired, state=state)
 
     async def complete_children(self, lock: ClusterLock, base: int) -> bool:
         """The counts of ``base`` include its children, and may change. False if the inode of one cannot be read."""
-        vdis, readable = self._state.vdis, True
-        for vid in sorted(vdis.children(base) - vdis.born - self._unmarked):
+        vdis = self._state.vdis
+        marks: dict[int, PendingChild | None] = {}
+
+        async def read(vid: int) -> None:
             try:
-                pending = None if vid in vdis.deleted else (await read_pending(self._objects, vid))[1]
+                marks[vid] = (await read_pending(self._objects, vid))[1]
             except SheepdogError as error:
                 if error.result not in (Result.NO_OBJ, Result.EIO):
                     raise
-                readable = False
-                continue
+
+        vids = sorted(vid for vid in vdis.children(base) - vdis.born - self._unmarked if vid not in vdis.deleted)
+        if vids:  # a golden image can have thousands of clones
+            await each({vid: partial(read, vid) for vid in vids}, at_once=READS_AT_ONCE)
+        for vid, pending in sorted(marks.items()):
             if pending is not None:
                 await self.complete(lock, vid, pending)
             self._unmarked.add(vid)
-        return readable
+        return len(marks) == len(vids)
 
     async def undo(self, lock: ClusterLock, vid: int, retired: int) -> None:
         """The child is forgotten, and the volume that was to become a snapshot is writable unless it is one by now."""

@@ -5,10 +5,11 @@ order of the steps ensures that a crash after any of them loses nothing:
 
 1. The child's inode is written with a *mark* in unused bytes of the header. The mark names the base and holds a digest
    of the base's references as they were.
-2. The child's references are written.
-3. The base's counts grow. Done twice, this would leak objects; left out, it would free them too early. The digest
+2. The volume that becomes a snapshot gets its time. Until then it is writable after an outage, and a discard would take
+   a count that has grown into a ledger.
+3. The child's references are written.
+4. The base's counts grow. Done twice, this would leak objects; left out, it would free them too early. The digest
    tells whether it was done.
-4. The volume that becomes a snapshot gets its time.
 5. The mark is cleared, and the child is complete.
 
 Lookups skip a marked child. An operation that meets one under the cluster-wide lock does the remaining steps.
@@ -41,6 +42,7 @@ from sheepdog.model.inode import (
     REFS_OFFSET,
     SNAP_CTIME_OFFSET,
     InodeHeader,
+    allocated,
     derive_references,
     encryption_record,
     used_entries,
@@ -54,6 +56,7 @@ from sheepdog.model.limits import (
     HYPERVOLUME_SHIFT,
     flat_bytes_max,
 )
+from sheepdog.model.overlays import volume_of
 from sheepdog.model.policy import CopyPolicy, data_strips, parity_strips
 from sheepdog.model.timestamps import pack_time
 from sheepdog.model.vdi_lookup import LookupResult
@@ -195,7 +198,7 @@ class ChildMaker:
         entries = memoryview(await self._read_base(base, MAP_OFFSET, count * MAP_ENTRY_BYTES)).cast("B").cast("I")
         used = used_entries(entries)
         references = await self._read_base(base, REFS_OFFSET, used * REF_BYTES)
-        pending = PendingChild(base, retired, used, hashlib.sha1(references, usedforsecurity=False).digest())
+        pending = PendingChild(base, retired, used, _digest(references))
         data = bytearray(header.pack())
         data[ENCRYPTION_OFFSET : ENCRYPTION_OFFSET + ENCRYPTION_BYTES] = encryption_record(head[ENCRYPTION_OFFSET:])
         data[MARK_OFFSET:HEAD_BYTES] = pending.pack()
@@ -204,11 +207,17 @@ class ChildMaker:
         return pending
 
     async def catch_up(self, vid: int, pending: PendingChild) -> PendingChild:
-        """Step 1 again, if the volume that the child continues has changed since. Counts that grow twice only leak."""
+        """Step 1 again, if the base has changed before the child was counted."""
         base = await self.base_header(pending.base)
-        if base.is_snapshot:
-            return pending
         header, _ = await read_pending(self._objects, vid)
+        if base.is_snapshot or base.is_deleted:
+            length = pending.used * REF_BYTES
+            theirs, own = [await self._read_base(one, REFS_OFFSET, length) for one in (pending.base, vid)]
+            if any(own) or _digest(theirs) == pending.digest or await self._is_written(vid):
+                return pending
+            if await self.has_lost_base(vid, pending):
+                return pending
+            return await self.create_pending(header, pending.base, pending.retired)
         length = min(base.objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
         theirs, own = [await self._read_base(one, MAP_OFFSET, length) for one in (pending.base, vid)]
         if theirs == own and base.vdi_size <= header.vdi_size:
@@ -216,24 +225,38 @@ class ChildMaker:
         grown = replace(header, vdi_size=max(base.vdi_size, header.vdi_size))
         return await self.create_pending(grown, pending.base, pending.retired)
 
+    async def has_lost_base(self, vid: int, pending: PendingChild) -> bool:
+        """Whether the child has nothing but entries of a snapshot whose deletion has begun."""
+        length = pending.used * MAP_ENTRY_BYTES
+        theirs, own = [await self._read_base(one, MAP_OFFSET, length) for one in (pending.base, vid)]
+        named = memoryview(theirs).cast("I")
+        cleared = any(named[index] != owner for index, owner in allocated(memoryview(own).cast("I")))
+        return (cleared or pending.base in self._state.vdis.deleted) and not await self._is_written(vid)
+
+    async def _is_written(self, vid: int) -> bool:
+        """Where writes are not durable, a power loss can bring back the mark of a child that is in use."""
+        length = min((await self.base_header(vid)).objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
+        entries = memoryview(await self._read_base(vid, MAP_OFFSET, length)).cast("I")
+        return any(volume_of(owner) == vid for _, owner in allocated(entries))
+
     async def complete(self, vid: int, pending: PendingChild) -> InodeHeader:
         """Steps 2 to 5, whichever are left. Returns the child's header.
 
         :raises RequestError: BASE_VDI_READ, BASE_VDI_WRITE or VDI_WRITE; it can be called again.
         """
+        if pending.retired:
+            retired = await self.base_header(pending.retired)
+            if not retired.is_snapshot:
+                now = pack_time(self._clock.time())
+                await self._write(Result.BASE_VDI_WRITE, pending.retired, SNAP_CTIME_OFFSET, now.to_bytes(8, "little"))
         references = await self._read_base(pending.base, REFS_OFFSET, pending.used * REF_BYTES)
-        if pending.used and hashlib.sha1(references, usedforsecurity=False).digest() == pending.digest:
+        if pending.used and _digest(references) == pending.digest:
             entries = await self._read_base(pending.base, MAP_OFFSET, pending.used * MAP_ENTRY_BYTES)
             own, grown = derive_references(
                 memoryview(entries).cast("B").cast("I"), memoryview(references).cast("B").cast("i")
             )
             await self._write(Result.VDI_WRITE, vid, REFS_OFFSET, bytes(own))
             await self._write(Result.BASE_VDI_WRITE, pending.base, REFS_OFFSET, bytes(grown))
-        if pending.retired:
-            retired = await self.base_header(pending.retired)
-            if not retired.is_snapshot:
-                now = pack_time(self._clock.time())
-                await self._write(Result.BASE_VDI_WRITE, pending.retired, SNAP_CTIME_OFFSET, now.to_bytes(8, "little"))
         await self._write(Result.VDI_WRITE, vid, MARK_OFFSET, bytes(MARK_BYTES))
         with _failing_as(Result.VDI_WRITE, vid):
             header, _ = await read_pending(self._objects, vid)
@@ -255,6 +278,10 @@ class ChildMaker:
     async def _write(self, failure: Result, vid: int, offset: int, data: bytes) -> None:
         with _failing_as(failure, vid):
             await self._objects.write(inode_oid(vid), offset, data)
+
+
+def _digest(references: bytes) -> bytes:
+    return hashlib.sha1(references, usedforsecurity=False).digest()
 
 
 @contextmanager

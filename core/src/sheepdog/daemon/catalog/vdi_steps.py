@@ -8,11 +8,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from sheepdog.daemon.catalog.deletions import DELETED, DELETING, Deletions
+from sheepdog.daemon.catalog.deletions import DELETING, Deletions
 from sheepdog.daemon.catalog.interface import VolumeListener
 from sheepdog.daemon.catalog.lookups import Lookups
 from sheepdog.daemon.catalog.map_leases import MapLeases
-from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, UNDONE, number_lists
+from sheepdog.daemon.catalog.pending_children import CREATED, DELETED, PREPARE, UNDONE, number_lists
 from sheepdog.daemon.catalog.vdi_reclaim import forget_locally
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
