@@ -34,6 +34,11 @@ if TYPE_CHECKING:
 
     from sheepdog.encryption.luks import Header, HeaderWrite
 
+MAY_HAVE_CHANGED = (
+    "Failed to write the keys: the VDI has either its previous keys or the new ones. "
+    "Keep all passphrases until you have tried them"
+)
+
 app = Typer(
     name="key", help="Manage the keys of an encrypted volume.", context_settings=classic("aphT", synopsis="<vdiname>")
 )
@@ -124,7 +129,7 @@ def _store(session: Session, shown: str, header: Header, change: Callable[[], li
             fail(
                 "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
             )
-        with failing_with("Failed to write the keys: the VDI keeps its previous keys"):
+        with failing_with(MAY_HAVE_CHANGED):
             write_changes(inode, changes)
 
 
