@@ -1,6 +1,7 @@
 """One volume that several gateways have open is one disk."""
 
 import random
+from contextlib import suppress
 from functools import partial
 
 import anyio
@@ -10,6 +11,7 @@ from sheepdog.contracts.services import completed
 from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.ids import is_inode
 from sheepdog.testing.verifying.guest import Guest
+from sheepdog.wire.results import Result
 
 from .conftest import Control
 
@@ -261,3 +263,51 @@ async def test_failing_look_ends_in_an_error(make_gateways):
     cluster.faults.clear()
 
     assert await read(volume, 0, 1) == b"x"
+
+
+def fail_after_storing(cluster, monkeypatch, request):
+    """The next such request takes effect and then fails, as when one replica refuses it. It removes no object."""
+    submit = getattr(cluster, request)
+
+    def failing(oid, offset, data, done, **options):
+        if request == "submit_write" and not is_inode(oid):
+            return submit(oid, offset, data, done, **options)
+        monkeypatch.setattr(cluster, request, submit)
+        before = dict(cluster.objects)
+        submit(oid, offset, data, lambda *_: None, **options)
+        cluster.objects.update(before)
+        return done(Result.EIO, None)
+
+    monkeypatch.setattr(cluster, request, failing)
+
+
+@pytest.mark.parametrize(("request_", "length"), [("submit_write", 4 * MiB), ("submit_discard", BLOCK)])
+async def test_write_after_a_failed_discard(make_gateways, monkeypatch, request_, length):
+    """A discard fails although it has cleared the map entry. The next write is stored where the inode finds it."""
+    cluster, (here,) = make_gateways(1)
+    cluster.create_vdi("vm", 8 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"old")
+    fail_after_storing(cluster, monkeypatch, request_)
+    with suppress(SheepdogError):
+        await completed(lambda done: volume.discard(0, length, done))
+
+    await write(volume, 0, b"new")
+
+    assert cluster.content("vm")[:3] == b"new"
+
+
+async def test_write_elsewhere_after_a_failed_first_write(make_gateways, monkeypatch):
+    """A first write fails although the inode names its object. What another gateway writes there is not replaced."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 8 * MiB)
+    first, second = await here.open("vm"), await there.open("vm")
+    fail_after_storing(cluster, monkeypatch, "submit_write")
+    with suppress(SheepdogError):
+        await write(first, 0, b"a")
+
+    await read(second, 0, 1)
+    await write(second, 1, b"b")
+    await write(first, 0, b"a")
+
+    assert cluster.content("vm")[:2] == b"ab"

@@ -67,12 +67,16 @@ class PunchHole(Zero):
                 self.owner << 32 | self.index, self.begin, self.data, lambda result, _: self.ended(result),
                 copies=device.copies, policy=device.policy, client=self.client,
             )  # fmt: skip
+        elif result and device.map.frees:
+            device.writes.read_back(self.vid, self.index, lambda _: self.ended(result))
         else:
             self.ended(result)
 
     def _entry_read(self, result: int, data: Any) -> None:  # Any: the bytes on success
-        if result or any(data):
-            self.ended(result or Result.NO_OBJ)
+        if result:
+            self.device.writes.read_back(self.vid, self.index, lambda _: self.ended(result))
+        elif any(data):
+            self.ended(Result.NO_OBJ)
         else:
             device = self.device
             if (self.generation, self.vid) == (device.generation, device.vid):  # else the map is being read anew

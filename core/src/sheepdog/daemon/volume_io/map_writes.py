@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import anyio
 
 from sheepdog.daemon.requests.client import Client, Clients
+from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.volume_io.creations import SMALL_BYTES, Creations
 from sheepdog.daemon.volume_io.device_state import DeviceState
 from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.results import Result
 
 ChangeStored: TypeAlias = Callable[[int], None]
@@ -84,10 +87,33 @@ class MapWrites:
                     stored(Result.READONLY)
             if changes:
                 client = next(iter(clients)) if len(clients) == 1 else Clients(list(clients))
-                device.map.store(changes, partial(self._stored, device.vid, queued), client)
+                device.map.store(changes, partial(self._written, device.vid, queued), client)
                 return
         self.storing = False
         self._signal_idle()
+
+    def _written(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
+        failed = [index for index, result in results.items() if result] if self._device.map.frees else []
+        one = collect(len(failed), lambda _: self._stored(vid, queued, results))
+        for index in failed:
+            self.read_back(vid, index, one)
+
+    def read_back(self, vid: int, index: int, done: Callable[[int], None]) -> None:
+        """The flat map in memory gets the inode's entry for a busy index, because a change that failed may stand.
+
+        If the entry cannot be read, the map is no longer exact.
+        """
+        device, generation = self._device, self._device.generation
+
+        def read(result: int, data: Any) -> None:  # Any: the bytes on success
+            if (generation, vid) == (device.generation, device.vid):  # else the map is being read anew
+                if result:
+                    device.exact = 0
+                else:
+                    self._set_owner(index, int.from_bytes(data, "little"))
+            done(result)
+
+        device.io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, read)
 
     def _stored(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
         device = self._device
