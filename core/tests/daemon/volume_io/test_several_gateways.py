@@ -311,3 +311,61 @@ async def test_write_elsewhere_after_a_failed_first_write(make_gateways, monkeyp
     await write(first, 0, b"a")
 
     assert cluster.content("vm")[:2] == b"ab"
+
+
+@pytest.mark.parametrize("change", ["first write", "free", "punch"])
+async def test_failed_map_change_is_reported(make_gateways, monkeypatch, change):
+    """A map entry that only some replicas have stored is no reason to acknowledge the request."""
+    cluster, (here,) = make_gateways(1)
+    cluster.create_vdi("vm", 8 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"old")
+    fail_after_storing(cluster, monkeypatch, "submit_discard" if change == "punch" else "submit_write")
+    start = {
+        "first write": partial(volume.write, 4 * MiB, b"new"),
+        "free": partial(volume.write_zeroes, 0, 4 * MiB, True),
+        "punch": partial(volume.write_zeroes, 0, BLOCK, True),
+    }[change]
+
+    with pytest.raises(SheepdogError):
+        await completed(start)
+
+
+async def test_write_to_a_hypervolume_after_a_failed_discard(make_gateways, monkeypatch):
+    """A discard fails although the stored tree has lost the entry. The next write is there after a new open."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 8 * MiB, store_policy=1)
+    volume = await here.open("vm")
+    await write(volume, 0, b"old")
+    fail_after_storing(cluster, monkeypatch, "submit_write")
+    with suppress(SheepdogError):
+        await completed(lambda done: volume.discard(0, 4 * MiB, done))
+
+    await write(volume, 0, b"new")
+
+    assert await read(await there.open("vm"), 0, 3) == b"new"
+
+
+async def test_reload_that_is_older_than_a_failed_change(make_gateways, monkeypatch):
+    """A failed change cannot be read back while a reload is under way. The map of that reload is not trusted."""
+    cluster, (here,) = make_gateways(1)
+    cluster.create_vdi("vm", 8 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"old")
+    submit_read = cluster.submit_read
+
+    def discard_meanwhile(oid, offset, length, done):
+        def was_read(result, data):
+            monkeypatch.setattr(cluster, "submit_read", submit_read)
+            fail_after_storing(cluster, monkeypatch, "submit_write")
+            cluster.faults.append(("read", Result.EIO))
+            volume.discard(0, 4 * MiB, lambda *_: done(result, data))
+
+        submit_read(oid, offset, length, was_read if offset else done)
+
+    monkeypatch.setattr(cluster, "submit_read", discard_meanwhile)
+    await volume.refresh()
+
+    await write(volume, 0, b"new")
+
+    assert cluster.content("vm")[:3] == b"new"

@@ -25,7 +25,9 @@ class Adoption(Unshare):
         return self.device.control.owner_of_copy(self.vid, self.source)
 
     def _stored(self, result: int) -> None:
-        if result or not self.device.replay_discards(self):  # without data, it is no reason to move an overlay
+        if result:
+            super()._stored(result)
+        elif not self.device.replay_discards(self):  # without data, it is no reason to move an overlay
             self.ended(result)
 
 

@@ -68,9 +68,13 @@ class PunchHole(Zero):
                 copies=device.copies, policy=device.policy, client=self.client,
             )  # fmt: skip
         elif result and device.map.frees:
-            device.writes.read_back(self.vid, self.index, lambda _: self.ended(result))
+            device.writes.read_back(self.vid, self.index, partial(self._read_back, result))
         else:
             self.ended(result)
+
+    def _read_back(self, result: int, _: int) -> None:
+        self.accept_entry()
+        self.ended(result)
 
     def _entry_read(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if result:

@@ -31,6 +31,7 @@ class MapWrites:
         self.overlays = OverlayWrites(self._signal_idle)
         self.storing = False  # a map write is in flight, or waits for creations
         self.touched: dict[int, int] | None = None  # changes stored while the map is read again
+        self.doubts = 0  # failed changes of which only a reload can tell whether they stand
         self._queued: dict[int, _Queued] = {}
         self._creations = Creations(self._store, device.spawn, device.now)
         self._idle: anyio.Event | None = None
@@ -93,7 +94,10 @@ class MapWrites:
         self._signal_idle()
 
     def _written(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
-        failed = [index for index, result in results.items() if result] if self._device.map.frees else []
+        failed = [index for index, result in results.items() if result]
+        if failed and not self._device.map.frees:
+            self._doubt()  # a tree is not looked up entry by entry
+            failed = []
         one = collect(len(failed), lambda _: self._stored(vid, queued, results))
         for index in failed:
             self.read_back(vid, index, one)
@@ -108,12 +112,17 @@ class MapWrites:
         def read(result: int, data: Any) -> None:  # Any: the bytes on success
             if (generation, vid) == (device.generation, device.vid):  # else the map is being read anew
                 if result:
-                    device.exact = 0
+                    self._doubt()
                 else:
                     self._set_owner(index, int.from_bytes(data, "little"))
             done(result)
 
         device.io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, read)
+
+    def _doubt(self) -> None:
+        """The map is not exact until a reload that begins from now on has replaced it."""
+        self.doubts += 1
+        self._device.exact = 0
 
     def _stored(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
         device = self._device

@@ -160,6 +160,11 @@ class Part(Waiting):
         else:
             device.reloads.wait(self, retries.pause_s)
 
+    def accept_entry(self) -> None:
+        """The part's own change has failed, and its entry was read back. That does not make the attempt outdated:
+        another one would succeed without storing the entry at the replicas that lack it."""
+        self.owner = self.device.owners[self.index]
+
     def __str__(self) -> str:
         return f"{type(self).__name__.lower()} at byte {self.index * self.device.object_bytes + self.begin}"
 
@@ -343,6 +348,7 @@ class Write(Part):
     def _stored(self, result: int) -> None:
         device, length = self.device, len(self.data)
         if result:
+            self.accept_entry()
             self.ended(result)
             return
         device.writes.overlays.retired.discard(self.index)
@@ -441,6 +447,7 @@ class Free(Part):
     def _stored(self, result: int) -> None:
         device = self.device
         if result:
+            self.accept_entry()
             device.writes.release(self.index)
             self.failed(result)
         elif device.map.frees or self.owner != self.vid:

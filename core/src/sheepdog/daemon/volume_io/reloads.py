@@ -170,10 +170,10 @@ class Reloads:
             if device.locked and device.frozen:
                 await device.control.keep_lock(vid)
         lease = 0 if device.snapshot else device.control.map_lease(vid)
-        self._writes.touched = {}
+        self._writes.touched, doubts = {}, self._writes.doubts
         try:
             header = await read_header(device.io, vid)
-            map_ = await load_map(device.io, header, thin=device.control.thin())
+            map_ = loaded = await load_map(device.io, header, thin=device.control.thin())
             # no await from here on
             if generation != device.generation:
                 return  # something has happened that makes this wrong
@@ -184,7 +184,9 @@ class Reloads:
         if vid != device.vid:
             logger.info("volume %s continues as vid=%x after vid=%x became a snapshot", device.label, vid, device.vid)
         device.adopt(header, map_)
-        self._loaded(lease)
+        if map_ is loaded:
+            self._writes.doubts -= doubts
+        self._loaded(0 if self._writes.doubts else lease)
 
     def _merged(self, loaded: FlatMap | TreeMap, touched: Mapping[int, int]) -> FlatMap | TreeMap:
         """The map just read, with what was stored while it was read."""
