@@ -84,3 +84,23 @@ def test_few_notes_last_longer(objects, kept):
     notes = [notes_for_writes_at(now) for now in (100, 100 + PERIOD_S, 100 + PERIOD_S + LONG_PERIOD_S)]
 
     assert notes == [objects, 0 if kept else objects, objects]
+
+
+def test_mark_of_a_broken_connection_outlasts_an_older_resync():
+    """The primary resyncs an object, sends a change of it, and dies. Its answer is read after the connection broke."""
+    answers = []
+    unsettled = Unsettled()
+    state = SimpleNamespace(status=ClusterStatus.OK, ring=None, epoch=1, observe=lambda _: None)
+    placer = SimpleNamespace(placement=lambda oid: SimpleNamespace(primary="there", here=False))
+    link = SimpleNamespace(request=lambda message, epoch, answered: answers.append(answered))
+    settler = Settler(state, unsettled, None, placer, SimpleNamespace(link=lambda node: link), nullcontext())
+    unsettled.abandon([(1, OID)])
+    settler.tick(0)
+
+    unsettled.abandon([(2, OID)])
+    answers.pop()(SimpleNamespace(result=0))
+    assert OID in unsettled.oids
+
+    settler.tick(1)
+    answers.pop()(SimpleNamespace(result=0))
+    assert not unsettled.oids

@@ -67,7 +67,7 @@ class Unsettled:
         self.refused: set[int] = set()
         """Marked objects that differ because the local disk had no room for a change."""
         self.remarked: set[int] = set()
-        """Objects that another node has marked here since this one last asked for their resync."""
+        """Objects that were marked for another node's change since this one last asked for their resync."""
         self.spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
         """Has the object's other nodes mark it, and calls back when they have answered. The settler sets this."""
         self.failures: dict[int, int] = {}
@@ -122,12 +122,13 @@ class Unsettled:
                 self._note(oid)
         log += changes
         while len(log) > LOG_MAX:
-            self.oids[log.popleft()[1]] = None
+            self.abandon((log.popleft(),))
 
     def abandon(self, log: Iterable[tuple[int, int]]) -> None:
         """The connection is gone: what it had not told to be complete is marked."""
         for _, oid in log:
             self.oids[oid] = None
+            self.remarked.add(oid)
 
     def settled(self, oid: int) -> None:
         """All holders of ``oid`` have the same content."""
