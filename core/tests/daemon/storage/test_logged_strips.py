@@ -508,3 +508,29 @@ def test_the_older_file_is_removed_first(tmp_path, monkeypatch, occasion):
     replay(base, store, block_size_shift=22, name=name)
 
     assert get(store, key)[:3] == b"new"
+
+
+@pytest.mark.parametrize("length", [8192, 131_072])
+def test_change_that_fills_the_disk_leaves_the_old_bytes(machine, monkeypatch, length):
+    """The second piece finds no space. The other shards are rolled back, so this one must not keep the first piece.
+
+    A replay may make the whole change again, but only with the record that rolls it back.
+    """
+    machine.put(STRIP, b"a" * 300_000)
+    write, hole = machine.store.engine.write, 200_000
+    pieces = (512, b"b" * length), (hole, b"b" * 512)
+    record = Record(PRIMARY | 1, 5, 9, STRIP, tuple((at, b"a" * len(new)) for at, new in pieces), HOLDERS)
+
+    def full(key, data, *, offset_bytes, durable):
+        if offset_bytes >= hole:
+            raise StoreFull("no space")
+        write(key, data, offset_bytes=offset_bytes, durable=durable)
+
+    monkeypatch.setattr(machine.store.engine, "write", full)
+
+    (result,) = machine.store.log.write_strips([StripChange(record, 1, pieces)])
+
+    assert isinstance(result, StoreFull)
+    assert set(machine.get(STRIP)) == set(b"a")
+    machine.crash()
+    assert set(machine.get(STRIP)) == set(b"a") or machine.log.strips().records[STRIP.oid].pieces == record.pieces

@@ -15,11 +15,12 @@ from typing import Protocol
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import OrderedCommits
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
-from sheepdog.errors import StoreError
+from sheepdog.errors import StoreError, StoreFull
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 
 PENDING_MAX = 1024  # uncommitted entries for which no request waits
@@ -217,9 +218,26 @@ class StripLog:
                     )
                 else:
                     self._checked.write(change.record.key, data, offset_bytes=offset, durable=durable)
+        except StoreFull:
+            self._restore(change.record)
+            raise
         finally:
             if not durable:
                 self._dirty[change.record.key] = object()
+
+    def _restore(self, record: Record) -> None:
+        """Puts back what a change wrote before space ended, because its record is about to be dropped.
+
+        Only blocks that differ are written: the others may need space.
+        """
+        for offset, old in record.pieces:
+            now = bytearray(len(old))
+            with suppress(StoreError):
+                self._checked.read_into(record.key, memoryview(now), offset_bytes=offset)
+                for at in range(-(offset % BLOCK_BYTES), len(old), BLOCK_BYTES):
+                    block = slice(max(at, 0), at + BLOCK_BYTES)
+                    if now[block] != old[block]:
+                        self._checked.write(record.key, old[block], offset_bytes=offset + block.start, durable=False)
 
     def _give_up(self, change: StripChange) -> None:
         """Makes sure that a replay applies no part of a change that has failed."""
