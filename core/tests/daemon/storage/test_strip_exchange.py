@@ -23,7 +23,7 @@ from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, l
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
-from sheepdog.errors import ObjectNotFound, StoreBusy
+from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.toolkit.filestore import io
@@ -273,6 +273,21 @@ def test_old_content_is_lost(sheep):
         (sheep.directory / "obj" / ".stale" / name).unlink()
 
     sheep.take_back(KEYS[0])
+
+    assert not sheep.store.exists(KEYS[0])
+
+
+def test_stale_strip_that_cannot_be_taken_back(sheep, monkeypatch):
+    """It is stale again after the error. If it stayed live, it would miss changes and still be served."""
+    sheep.change(KEYS[0], 1, b"b" * SIZE, 1)
+    sheep.store.retire(KEYS[0], 3)
+
+    def full(*_, **__):
+        raise StoreFull("no space")
+
+    monkeypatch.setattr(sheep.files, "put_back", full)
+    with pytest.raises(StoreFull):
+        _put_back(sheep.store, sheep.records[KEYS[0].oid], True)
 
     assert not sheep.store.exists(KEYS[0])
 

@@ -416,9 +416,12 @@ def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
         aside = max((epoch for stale, epoch in store.stale_keys() if stale == key), default=None)
         if aside is not None:
             store.revive(key, aside)
-            store.sync_stale()
-            write()
-            store.retire(key, aside)
+            try:
+                store.sync_stale()
+                write()
+            finally:
+                store.retire(key, aside)
+                store.sync_stale()
             return
         if not store.exists(key):
             return  # a disk went, and the strip with it
