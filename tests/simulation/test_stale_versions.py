@@ -3,15 +3,16 @@
 import pytest
 import trio
 
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery import aside
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.model.ids import vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
+from sheepdog.wire.results import Result
 
-from .test_summaries import FORGOTTEN_S, Disk, back
+from .test_summaries import FORGOTTEN_S, Disk, away, back
 
 
 @pytest.fixture
@@ -100,6 +101,126 @@ def test_making_room_keeps_objects_that_no_map_names_yet():
         await join(simulation)
         assert sheep.recovery.stale.oids().intersection(new)
         await sheep.recovery._purger.make_room()
+        await disk.check()
+
+    simulate(1, scenario, setup="init")
+
+
+def stall_checks(monkeypatch, node, after=0):
+    """The present process of the node finishes only so many more checks of its store against new rings."""
+    its, left, returning = node.sheep.recovery._aside, iter(range(after)), node.sheep.recovery._returning
+    retire = its.retire
+
+    async def slow(last_valid):
+        if not returning.fresh:
+            await (trio.sleep_forever() if next(left, None) is None else trio.sleep(10))
+        await retire(last_valid)
+
+    monkeypatch.setattr(its, "retire", slow)
+    monkeypatch.setattr(its, "_keeps_all", lambda _: False)
+
+
+async def members(simulation, count):
+    await simulation.until(lambda: len(simulation.nodes[0].sheep.state.ring.nodes) == count, "the new epoch")
+    await trio.sleep(1)
+
+
+async def fourth_joins(simulation, disk):
+    """Returns the objects that it takes over from node 2."""
+    own = [oid for oid in disk.oids if 2 in simulation.copies_of(oid, 1)]
+    simulation.nodes.append(SimulatedSheep(simulation, 3))
+    await simulation.restart(3)
+    await members(simulation, 4)
+    moved = [oid for oid in own if 3 in simulation.copies_of(oid, 1)]
+    assert moved
+    return moved
+
+
+def test_node_that_dies_before_it_has_checked_its_last_epoch(monkeypatch):
+    """The replicas that it has written in that epoch count for it, and not only for the one before."""
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, zones=(0, 1, 2, 3), copies=2, objects=48)
+        oids = [oid for oid in disk.oids if simulation.copies_of(oid, 2).keys() == {1, 3}]
+        stall_checks(monkeypatch, simulation.nodes[2])
+        with monkeypatch.context() as patch:
+            patch.setattr(Passes, "run", lambda *_: trio.sleep(1))  # only requests fetch
+            await simulation.kill(3)
+            await members(simulation, 3)
+            oids = [oid for oid in oids if 2 in simulation.copies_of(oid, 2)]
+            assert oids
+            await disk.write(oids, b"y")
+            for step, number, count in (("kill", 2, 2), ("restart", 3, 3), ("restart", 2, 4), ("kill", 1, 3)):
+                await getattr(simulation, step)(number)
+                await members(simulation, count)
+        assert {await disk.client.read(oid, 0, 1) for oid in oids} == {b"y"}
+
+    simulate(1, scenario, setup="init")
+
+
+@pytest.mark.parametrize("killed", [True, False])
+def test_node_that_leaves_before_it_has_checked_two_epochs(monkeypatch, killed):
+    """Its replicas belonged to it in its last epoch, but have missed writes in the one before."""
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, copies=1, objects=24)
+        stall_checks(monkeypatch, simulation.nodes[2])
+        moved = await fourth_joins(simulation, disk)
+        await disk.write(moved, b"y")
+        await simulation.kill(3)
+        await members(simulation, 3)
+        await simulation.kill(2) if killed else simulation.isolate(2)
+        await members(simulation, 2)
+        await simulation.restart(2) if killed else simulation.heal()
+        await members(simulation, 3)
+        for oid in moved:
+            assert await simulation.nodes[2].sheep.recovery.fetched(oid, REPLICA) == Result.EIO
+        await simulation.restart(3)
+        await members(simulation, 4)
+        assert {await disk.client.read(oid, 0, 1) for oid in moved} == {b"y"}
+
+    simulate(1, scenario, setup="init")
+
+
+def test_check_is_noted_before_the_gate_opens(monkeypatch):
+    """Otherwise a restart would mark what is written during the next check stale, under an epoch before both."""
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, copies=1, objects=24)
+        stall_checks(monkeypatch, simulation.nodes[2], after=1)
+        sheep, moved = simulation.nodes[2].sheep, await fourth_joins(simulation, disk)
+        await simulation.kill(3)
+        await members(simulation, 3)
+        assert sheep.primary.shards.gate(ShardKey(moved[0]))
+        await simulation.until(lambda: not sheep.primary.shards.gate(ShardKey(moved[0])), "the first check")
+        assert sheep.recovery.standing.notes._saved.retired == sheep.state.epoch - 1
+
+    simulate(1, scenario, setup="init")
+
+
+def test_all_nodes_die_before_returned_ones_have_checked_their_stores(monkeypatch):
+    """What these have written since their return is not taken for older than their absence."""
+    check = aside.Aside.check
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, zones=(0, 1, 2, 3, 4), copies=2, objects=24)
+        own = [oid for oid in disk.oids if simulation.copies_of(oid, 2).keys() == {3, 4}]
+        assert own
+        await away(simulation, 3, 4)
+        others = [node.sheep.recovery._aside for node in simulation.running()]
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                aside.Aside, "check", lambda its, *x: check(its, *x) if its in others else trio.sleep_forever()
+            )
+            for number in (3, 4):
+                await simulation.restart(number)
+                await members(simulation, number + 1)
+            await disk.write(own, b"y")
+            async with trio.open_nursery() as tasks:
+                for number in range(5):
+                    tasks.start_soon(simulation.kill, number)
+        for number in range(5):
+            await simulation.restart(number)
         await disk.check()
 
     simulate(1, scenario, setup="init")

@@ -135,6 +135,9 @@ class Recovery(Protocol):
         :param joined: the epoch in which this sheep is a member again; 0 before the join.
         """
 
+    async def note_retired(self, epoch: int) -> None:
+        """Before this sheep serves: if it has marked shards stale for that, no epoch up to this one needs a check."""
+
     async def answer(self, question: dict[str, Any]) -> dict[str, Any]:  # Any: what CBOR carries
         """Serves a node that asks for the record of changes, or about a batch of shards."""
 

@@ -293,6 +293,9 @@ class Recorder:
 
     divergent = False
 
+    async def note_retired(self, epoch):
+        pass
+
     def resumed(self):
         pass
 

@@ -675,6 +675,7 @@ class Membership(SessionKeeper):
             self._refusal = reason  # ends the session also where the error is caught
             raise JoinRefused(reason)
         await self.log.catch_up(before, epoch, lifted=lifted, gateway=self.gateway)
+        await self._backend.recovery.note_retired(epoch - lifted)
         await self.guard.serving()
         self._serving = True
 

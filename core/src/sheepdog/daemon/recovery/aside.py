@@ -28,6 +28,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
+from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.deleted_inodes import sums_of_deleted
@@ -52,6 +53,7 @@ class Aside:
     def __init__(
         self,
         state: SheepState,
+        standing: Standing,
         shards: Shards,
         placer: Placer,
         executor: Executor,
@@ -64,6 +66,7 @@ class Aside:
         :param in_lanes: runs work for each shard as a change of it, after those that were made before.
         """
         self._state = state
+        self._standing = standing
         self._shards = shards
         self._placer = placer
         self._executor = executor
@@ -114,12 +117,11 @@ class Aside:
             for _, ring, lowered in self._rings[:-1]
         )
 
-    async def check(self, lifted: bool) -> int:
-        """All rings are checked; returns the newest epoch among them, 0 when another join or a format came between.
+    async def check(self, lifted: bool) -> None:
+        """All rings are checked, unless another join or a format comes between.
 
         :param lifted: the newest of them began with a change of members, so what leaves was valid until the one before.
         """
-        newest = 0
         final = self._final
         if outdated := self._given_again():
             await self._in_lanes(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
@@ -130,20 +132,23 @@ class Aside:
                 if ring is None:
                     known = await self._ring(epoch)
                     if at >= len(self._rings) or self._rings[at] != (epoch, None, {}):
-                        return 0
+                        return
                     # Of an epoch that nobody knows any more nothing can be said.
                     self._rings[at] = (epoch, known if known is not None else self._state.ring, {})
             rings, causes = list(self._rings), self._causes
             sequence = [ring for _, ring, _ in rings if ring is not None]
             if not self._keeps_all(sequence):
                 await self.retire(self._last_valid(rings, same_epoch=len(rings) == 1 and not lifted))
+            # Before the gate opens: a restart would take what is written from then on for older than these rings.
+            if self._rings[: len(rings)] == rings and rings[-1][0] > self._standing.progress.retired:
+                self._standing.progress.retired = rings[-1][0]
+                await self._executor.run(self._standing.notes.save)
             if self._rings[: len(rings)] != rings:
-                return 0
+                return
             self._rings = self._rings[len(rings) :]
-            newest, self._checked = rings[-1][0], (causes, sequence[-1])
+            self._checked = causes, sequence[-1]
             lifted = True
         self._shards.gate = None
-        return newest
 
     def _keeps_all(self, rings: Sequence[Ring]) -> bool:
         """Whether the rings alone show that all shards of the last check belong here in each of them."""
@@ -176,6 +181,15 @@ class Aside:
             return None
 
         return last_valid
+
+    async def retire_unchecked(self, rings: Mapping[int, Ring]) -> None:
+        """The live shards that did not belong here in one of these epochs are marked stale under the one before.
+
+        :raises SheepdogError: not yet; to be tried again.
+        """
+        if rings:
+            await self.retire(self._last_valid([(*one, {}) for one in rings.items()], same_epoch=False))
+            self.handed = {}
 
     async def retire_changed(self, changed: Bitmaps, epoch: int) -> None:
         """The live shards of these objects are marked stale under ``epoch``.

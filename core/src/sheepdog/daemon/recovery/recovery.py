@@ -154,7 +154,9 @@ class Recovery:
             if ask is not None:
                 self.batches = Batches(state, shards, placer, standing, self._index, self.pace, executor, batcher, ask)
             self._purger = Purger(state, placer, executor, self._index, self.finder, standing, wanted, self.batches)
-            self._aside = Aside(state, shards, placer, executor, self._index, self.finder.ring, self._keep.in_lanes)
+            self._aside = Aside(
+                state, standing, shards, placer, executor, self._index, self.finder.ring, self._keep.in_lanes
+            )
             self.mender = Mender(
                 missing, standing, self._keep, wanted, self.finder, state, placer, shards, executor, batcher, spawn,
                 self.pace, Patcher(self.finder, standing, wanted, executor, self.batches),
@@ -165,8 +167,9 @@ class Recovery:
             shards.removed = self._shard_removed
             shards.created = self._shard_created
         self._passes = Passes(missing, self.batches, self._aside, self._crowding, self.pace, self._parallel)
-        self._returning = Returning(state, standing, self._aside, self._keep, self.finder.ring, ask)
+        self._returning = Returning(state, standing, self._aside, self._keep, executor, ring_of, ask)
         self.retire_all, self.retire_outdated = self._returning.retire_all, self._returning.retire_outdated
+        self.note_retired = self._returning.note_retired
         self._announce = announce
         self._started = False  # membership was given once
         self._doubts = 1  # causes for which more may be missing than a change of members explains, so far
@@ -517,10 +520,7 @@ class Recovery:
             self.missing.todo, self.missing.in_vain, self._total = {}, {}, 0
             self._phase = RECOVERING
             return True
-        checked = await aside.check(lifted)
-        if checked > self.standing.progress.retired:
-            self.standing.progress.retired = checked
-            await self._executor.run(self.standing.notes.save)
+        await aside.check(lifted)
         if self._replaced():
             return True
         self._doubts_listed = self._doubts

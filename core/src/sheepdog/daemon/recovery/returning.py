@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import anyio
 
+from sheepdog.contracts.services import Executor
 from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.keep import Keeper
@@ -22,16 +23,27 @@ RETRY_S = 0.5
 
 
 class Returning:
-    """Implements ``retire_all`` and ``retire_outdated`` of ``interfaces.Recovery``."""
+    """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``."""
 
     def __init__(
-        self, state: SheepState, standing: Standing, aside: Aside | None, keep: Keeper, ring_of: RingOf, ask: Ask | None
+        self,
+        state: SheepState,
+        standing: Standing,
+        aside: Aside | None,
+        keep: Keeper,
+        executor: Executor,
+        ring_of: RingOf,
+        ask: Ask | None,
     ) -> None:
-        """:param aside: ``None`` on a gateway."""
+        """
+        :param aside: ``None`` on a gateway.
+        :param ring_of: reads the log, since the state has no ring of its epoch before the join.
+        """
         self._state = state
         self._standing = standing
         self._aside = aside
         self._keep = keep
+        self._executor = executor
         self._ring_of = ring_of
         self._ask = ask
         self.fresh = False
@@ -47,6 +59,8 @@ class Returning:
         await self._retire(Aside.retire_all, epoch)
 
     async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
+        if not joined and self._unchecked(epoch):
+            return  # the volume table is needed to tell what belonged here, and it comes with the join
         state, changed = self._state, None
         # A node that does not flush its writes may have lost any of them.
         if self._ask and self._aside and state.thin and self._keep.shards.durable and not self._all_stale:
@@ -58,6 +72,17 @@ class Returning:
         logger.info("objects that may have changed since epoch %d: %d", epoch, count)
         await self._retire(lambda aside, valid: aside.retire_changed(changed, valid), epoch)
 
+    async def note_retired(self, epoch: int) -> None:
+        notes = self._standing.notes
+        if self.fresh and notes.progress.ctime == self._state.ctime and notes.progress.retired != epoch:
+            notes.progress.retired = epoch
+            await self._executor.run(notes.save)
+
+    def _unchecked(self, last: int) -> range:
+        """The epochs before ``last`` in which a live shard may have missed changes, although it belonged here later."""
+        noted = self._standing.notes.progress
+        return range(noted.retired + 1, last) if noted.retired and noted.ctime == self._state.ctime else range(0)
+
     async def _retire(self, retire: Callable[[Aside, int], Awaitable[None]], epoch: int) -> None:
         self.fresh = True
         self._standing.generation += 1
@@ -65,8 +90,10 @@ class Returning:
             return
         self._aside.clear()
         epoch = await self._surely_valid(epoch)
+        rings = {one: ring for one in self._unchecked(epoch) if (ring := await self._ring_of(one)) is not None}
         while True:
             try:
+                await self._aside.retire_unchecked(rings)
                 return await retire(self._aside, epoch)
             except StoreDeviceError as error:
                 await self._keep.disk_failed(error)
