@@ -29,7 +29,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.results import Result
-from sheepdog_store_packs import oid_filter
+from sheepdog_store_packs import building, oid_filter
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
@@ -256,6 +256,15 @@ UNLOGGED = {
 }
 
 
+@pytest.fixture
+def keeps_failed_shards():
+    """The store keeps a new shard whose commit has failed. The packs remove it, but the log must not rely on that."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(building, "take_back", lambda *_: None)
+        yield
+
+
+@pytest.mark.usefixtures("keeps_failed_shards")
 @pytest.mark.parametrize("moment", ["during its commit", "after its commit has failed"])
 @pytest.mark.parametrize("way", UNLOGGED)
 def test_no_entry_depends_on_a_replica_that_is_not_committed(node, tmp_path, monkeypatch, way, moment):
@@ -334,6 +343,7 @@ def receive(store, one):
         incoming.discard()
 
 
+@pytest.mark.usefixtures("keeps_failed_shards")
 @pytest.mark.parametrize("make", [revive, receive])
 @pytest.mark.parametrize("change", ["write with -j", "group commit with -j", "erasure-coded write"])
 def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatch, make, change):
