@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from sheepdog.client import orders
 from sheepdog.client.admin import Call
 from sheepdog.client.management import Client, SheepTooOld
-from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TransportError
-from sheepdog.management.errors import typed
+from sheepdog.errors import InvalidParameters, SheepdogError, TransportError
 from sheepdog.model.settings import Change, batches
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
@@ -28,10 +26,16 @@ def cluster(session: Session) -> Client:
 
 def settings(call: Call, subject: str) -> dict[bytes, tuple[int, str]]:
     """Version and text of all settings of the subject, by name. A sheep that knows no settings has none."""
-    try:
-        return orders.settings(call, subject)
-    except RequestError as refusal:
-        raise typed(refusal) from None
+    found: dict[bytes, tuple[int, str]] = {}
+    command = commands.Settings(subject=subject)
+    with suppress(SheepTooOld):
+        while True:
+            answer = Client(call).send_command(command)
+            found.update({name: (version, text) for name, version, text in answer["settings"]})
+            if not answer["more"]:
+                break
+            command.after = answer["settings"][-1][0]
+    return found
 
 
 def change_settings(call: Call, changes: Iterable[Change]) -> None:

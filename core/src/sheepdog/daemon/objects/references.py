@@ -26,12 +26,12 @@ from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done, Start
 from sheepdog.daemon.objects.removals import Removals
-from sheepdog.daemon.objects.waves import Waves
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count
 from sheepdog.daemon.storage.shards import Done as Loaded
+from sheepdog.daemon.storage.waves import Waves
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, STORE_POLICY_OFFSET

@@ -19,11 +19,11 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
-from sheepdog.daemon.objects.waves import Waves
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.requests.retries import as_of, collect
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState, always
+from sheepdog.daemon.storage.waves import Waves
 from sheepdog.wire.peer_messages import REMOVALS_MAX, BatchRemoval
 from sheepdog.wire.results import Result
 

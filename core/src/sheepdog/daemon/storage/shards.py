@@ -16,7 +16,6 @@ from typing import Any
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey, Staged
-from sheepdog.daemon.objects.waves import Waves
 from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.executor import ThreadExecutor
@@ -27,6 +26,7 @@ from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.strip_memory import StripChange
+from sheepdog.daemon.storage.waves import Waves
 from sheepdog.daemon.storage.write_log import StripLog
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDamaged, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
