@@ -20,8 +20,9 @@ from sheepdog.client import admin, orders, placing, volume
 from sheepdog.client.admin import Call
 from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
-from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
-from sheepdog.model.inode import InodeHeader
+from sheepdog.model.ids import data_oid, format_oid, index_of, is_data, object_bytes, vmstate_oid
+from sheepdog.model.inode import MAP_ENTRY_BYTES, InodeHeader, map_offset
+from sheepdog.model.overlays import owner_of
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
@@ -154,6 +155,25 @@ class Checker:
         else:
             self._check_copies(oid, holders)
 
+    def _is_freed(self, oid: int) -> bool:
+        """Whether the volume was deleted, or has dropped the object, since the check began.
+
+        The caller has found shards missing, and an object is removed only after that. Classic clusters get only the
+        requests of the original's dog.
+        """
+        if not self._cluster.locator.thin:
+            return False
+        with self._lock:
+            try:
+                inode = volume.Inode.read(self._cluster.call, self._header.vdi_id, header_only=True)
+                if inode.header.is_deleted or inode.header.is_hypervolume or not is_data(oid):
+                    return inode.header.is_deleted
+                at = map_offset(index_of(oid))
+                entry = volume.read_object(self._cluster.call, inode.oid, MAP_ENTRY_BYTES, offset=at)
+            except volume.ObjectReadError:
+                return False
+        return int.from_bytes(entry, "little") != owner_of(oid)
+
     # --- copies ---
 
     def _digests(self, oid: int, holders: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
@@ -194,6 +214,8 @@ class Checker:
 
     def _check_copies(self, oid: int, holders: tuple[Node, ...]) -> None:
         digests, corrupt = self._steady_digests(oid, holders)
+        if len(digests) < len(holders) and self._is_freed(oid):
+            return
         if not digests:
             self._wrong(f"no good copy of {format_oid(oid)}" if corrupt else f"no node has {format_oid(oid)}")
             return
@@ -257,6 +279,8 @@ class Checker:
         if not missing:
             if not _fit(scheme, steady):
                 self._wrong(f"object {format_oid(oid)} is inconsistent")
+            return
+        if self._is_freed(oid):
             return
         spare = scheme.shards - scheme.shards_to_read
         if len(missing) > spare:

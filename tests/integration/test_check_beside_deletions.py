@@ -1,0 +1,38 @@
+"""A check of a thin cluster beside operators and guests that free objects."""
+
+import pytest
+
+from sheepdog.client import volume
+from sheepdog.client.checker import Checker, Cluster, objects_of
+
+pytestmark = [pytest.mark.processes]
+
+MiB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def cluster(start_cluster):
+    cluster = start_cluster(3)
+    cluster.format()
+    return cluster
+
+
+@pytest.mark.parametrize("redundancy", ["3", "2:1"])
+@pytest.mark.parametrize("event", ["deletion", "discard"])
+def test_freed_objects_are_not_lost(cluster, event, redundancy):
+    """The objects go after the check has listed them."""
+    name, findings = f"{event}-{redundancy}", []
+    cluster.dog("vdi", "create", "-c", redundancy, name, "8M")
+    with cluster.connect(timeout_s=120) as connection:
+        stored = volume.Volume.open(connection.request, name.encode())
+        stored.write(0, b"data")
+        oids = list(objects_of(stored.inode))
+        checker = Checker(Cluster.of(connection.request), stored.inode.header, findings.append, dry_run=True)
+        if event == "deletion":
+            cluster.dog("vdi", "delete", name)
+        else:
+            stored.discard(0, 4 * MiB)
+
+        checker.check(oids)
+
+    assert (len(oids), findings) == (2, [])
