@@ -63,7 +63,8 @@ class PackedBatches(PackedChecksums, ShardBatches):
                     disk.commit()
                 except StoreError:
                     for name in names:
-                        building.take_back(disk, name)
+                        with disk.lock_of(lock_number(name.oid)):
+                            building.take_back(disk, name)
                     raise
                 finally:
                     disk.sums.drop(list(new))

@@ -1,4 +1,4 @@
-"""New shards: from bytes, or as the successor of another shard. The caller usually holds the family's lock.
+"""New shards: from bytes, or as the successor of another shard. The caller holds the family's lock.
 
 A whole shard that arrives from another node or disk is compared with the shards of related volumes, and shares the
 blocks that are equal. That is how sharing survives recovery: it depends on no record of the sender, and on no order.
@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 from operator import eq, mul
 from typing import TypeAlias
 
-from sheepdog.api import StoreError
 from sheepdog_store_packs import transfers
 from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
 from sheepdog_store_packs.disk import PackDisk
@@ -61,26 +60,18 @@ def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | 
             disk.set_due(former.family, lock_number(name.oid))
 
 
-def commit_or_undo(disk: PackDisk, name: Name, former: Layout | None) -> None:
-    """The new layout of ``name`` is committed. After an error it never will be, and the name has the former one."""
-    try:
-        disk.commit()
-    except StoreError:
-        with disk.without_commits():  # that of another thread may have succeeded
-            if (layout := disk.pending().get(name)) is not None:
-                replace(disk, name, former, layout)
-                raise
+def take_back(disk: PackDisk, name: Name, former: Layout | None = None) -> bool:
+    """After an error, the name has its ``former`` layout again, or none. False if the new one is committed after all.
 
+    Recovery would otherwise count a shard that is not durable.
 
-def take_back(disk: PackDisk, name: Name) -> None:
-    """Removes a new shard after an error, unless it is committed. Recovery would count it although it is not durable.
-
-    The caller does not hold the family's lock, so this cannot restore a former layout: a pass may have freed that.
+    :param former: only if the family's lock has been held since, because a pass may have freed it otherwise.
     """
-    with disk.lock_of(lock_number(name.oid)), disk.without_commits():
+    with disk.without_commits():  # that of another thread may succeed
         if (layout := disk.pending().get(name)) is not None:
-            replace(disk, name, None, layout)
+            replace(disk, name, former, layout)
             disk.sums.drop([layout.serial])
+        return layout is not None
 
 
 def build(

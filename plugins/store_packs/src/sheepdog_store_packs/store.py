@@ -301,25 +301,30 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
         Also after an error, the shard has one place. A write could otherwise go to the one that the next start removes.
         """
         old, in_file = self._disks.leaving(name, disk), self._has_files and self.files.exists(name.key)
-        with disk.lock_of(lock_number(name.oid)):
+        with disk.lock_of(number := lock_number(name.oid)):
             former = disk.find(name)
             yield former
-            if old is not None or in_file:
-                building.commit_or_undo(disk, name, former)
+            try:
+                if old is not None or in_file:
+                    disk.commit()
+            except StoreError:
+                if building.take_back(disk, name, former):
+                    raise
         if in_file:
             self._remove_file(name.key)
         if old is not None:
             self._disks.supersede(name, old)
         if former is not None and _is_small(former):
-            self._disks.reclaimer(disk).run_soon(former.family, lock_number(name.oid))
+            self._disks.reclaimer(disk).run_soon(former.family, number)
         elif former is not None:
-            self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
+            self._disks.reclaimer(disk).run([(former.family, number)])
         try:
             self._disks.remove(name, keep=disk)  # another disk may have lost it
             self._changed(disk, name, durable)
         except StoreError:
             if former is None and old is None and not in_file:
-                building.take_back(disk, name)
+                with disk.lock_of(number):
+                    building.take_back(disk, name)
             raise
 
     def _remove_file(self, key: ShardKey) -> None:
@@ -352,15 +357,13 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
             packed(found)
             return found.disk
 
-        disk: PackDisk | None = self._use(name, change, file, locked=True)
-        if disk is not None:
+        if (disk := self._use(name, change, file, locked=True)) is not None:
             self._changed(disk, name, durable)
 
     def ready(self, key: ShardKey) -> bool:
         if not self._disks.open:
             return self.files.ready(key)
-        cached = self._disks.cached((*key, LIVE))
-        if cached is None:
+        if (cached := self._disks.cached((*key, LIVE))) is None:
             return False
         disk = cached[0]
         return disk.durable and not (disk.backlog or disk.files.punching or disk.lock_of(lock_number(key[0])).locked())
@@ -452,8 +455,7 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
             raise
 
     def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
-        cached = self._disks.cached((key[0], key[1], LIVE))
-        if cached is None:
+        if (cached := self._disks.cached((key[0], key[1], LIVE))) is None:
             return None
         disk, layout = cached
         layers = layout.layers[offset >> 12 : ((offset + length - 1) >> 12) + 1]
