@@ -2,10 +2,11 @@
 
 import os
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
+from sheepdog.errors import StoreDamaged
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import reclaim
 from sheepdog_store_packs.files import PackFiles
@@ -133,3 +134,22 @@ def test_a_shard_that_is_being_built_keeps_its_slot(tmp_path, monkeypatch):
         create(store, key(1), b"a" * BLOCK)
 
         assert get(store, key(1)).count(b"a") == BLOCK and passes
+
+
+def test_a_step_frees_nothing_during_a_repair(store, tmp_path, monkeypatch):
+    """The new index lacks the damaged row, and the disk does not know yet that its family is frozen."""
+    frozen = Index.frozen
+
+    def interrupted(index):
+        with suppress(StoreDamaged):
+            store.reclaim()
+        return frozen(index)
+
+    store.remove_many(GONE)
+    store._disks.open[0].index._writer.execute("UPDATE shards SET used = 9")
+    store.integrity.verify(again=True)
+    monkeypatch.setattr(Index, "frozen", interrupted)
+    store.integrity.repairing(store.upkeep)
+    reclaim_all(store)
+
+    assert store.integrity.has_lost and stored_blocks(tmp_path) == 1

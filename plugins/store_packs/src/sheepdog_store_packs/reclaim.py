@@ -78,7 +78,9 @@ class Reclaimer:
         extinct -= {layout.family for layout in disk.pending().values() if layout is not None}
         extinct -= {row.family for _, row in disk.being_committed()}
         extinct -= disk.families_with_new_slots()
-        return extinct - disk.index.families_with_members(extinct) - disk.frozen
+        extinct -= disk.index.families_with_members(extinct)
+        disk.alarm.check()  # a repair replaces the index before it knows the frozen families
+        return extinct - disk.frozen
 
     def _postpones(self, extinct: set[int], count_min: int) -> bool:
         """Leaves the families to ``step`` if they are so many, and no write needs their space soon."""
