@@ -13,7 +13,7 @@ from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.reclaim import Reclaimer
 
-from .helpers import BLOCK, create, key, stored_blocks, thin_store
+from .helpers import BLOCK, create, key, packs, stored_blocks, thin_store
 
 KEPT, *GONE = (key(1, index) for index in range(201))
 
@@ -134,6 +134,19 @@ def test_a_shard_that_is_being_built_keeps_its_slot(tmp_path, monkeypatch):
         create(store, key(1), b"a" * BLOCK)
 
         assert get(store, key(1)).count(b"a") == BLOCK and passes
+
+
+def test_an_emptied_pack_needs_no_scan_of_the_index(store, tmp_path, monkeypatch):
+    """It has no data left, which confirms that it has no slot."""
+    store.close()
+    doubted = set()
+    monkeypatch.setattr(Index, "confirm_empty", lambda _, some: doubted.update(some))
+
+    with closing(thin_store(tmp_path)) as again:
+        again.remove_many([KEPT, *GONE])
+        reclaim_all(again)
+
+    assert not packs(tmp_path) and not doubted
 
 
 def test_a_step_frees_nothing_during_a_repair(store, tmp_path, monkeypatch):

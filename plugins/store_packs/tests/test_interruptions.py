@@ -178,14 +178,20 @@ def test_a_replaced_shard_does_not_return_as_zeros(tmp_path):
         assert get(store, key(1)).count(b"n") == BLOCK
 
 
-def test_a_start_keeps_a_pack_whose_slots_are_hidden(tmp_path, monkeypatch):
-    """The index is too large to be verified first, and one wrong bit makes a page of its slots look empty."""
+@pytest.mark.parametrize("visible", [0, 1], ids=["at the start", "after a removal"])
+def test_a_pack_whose_slots_are_hidden_stays(tmp_path, monkeypatch, visible):
+    """The index is too large to be verified first, and a wrong number hides the last slot in a page."""
+    others = [key(1, 1)] * visible
     with closing(thin_store(tmp_path)) as store:
-        create(store, key(1), OLD, durable=True)
+        for one in (*others, key(1)):
+            create(store, one, OLD, durable=True)
         ((page,),) = store._disks.open[0].index._query("SELECT rootpage FROM sqlite_master WHERE name = 'slots'")
     with open(tmp_path / "packs/index.db", "r+b") as file:
-        os.pwrite(file.fileno(), bytes(2), (page - 1) * BLOCK + 3)  # the number of rows in the page
+        os.pwrite(file.fileno(), bytes([0, visible]), (page - 1) * BLOCK + 3)  # the number of rows in the page
     monkeypatch.setattr(salvage, "VERIFIED_AT_START_BYTES", 0)
 
     with closing(thin_store(tmp_path)) as store:
+        store.remove_many(others)
+        store.integrity.repairing(store.upkeep)
+
         assert packs(tmp_path) and get(store, key(1)).count(b"o") == BLOCK

@@ -150,8 +150,6 @@ class PackDisk:
         self.frozen = self.index.frozen()
         """The families whose blocks must not be freed, because the index has lost rows of them."""
         self.files = PackFiles(self.disk, self.directory, self.alarm, state, self.index.packs(), direct=self._direct)
-        if not self.verified:
-            self.index.confirm_empty({pack for pack in self.files.packs if not self.index.pack_in_use(pack)})
         self._remove_if_empty(set(self.files.packs))
         self.files.check()
         self.files.remove_uncommitted(state)
@@ -493,14 +491,16 @@ class PackDisk:
 
     def _remove_if_empty(self, packs: set[int]) -> None:
         """:param packs: that get no more slots."""
-        for pack in sorted(packs & self.files.packs.keys()):
-            if not self.index.pack_in_use(pack):
-                with self.lock:
-                    if any(at >> 32 == pack for at in self._slots):
-                        continue
-                    self.files.retire(pack)
-                self.files.remove(pack)
-                self._removed.add(pack)
+        empty = {pack for pack in packs & self.files.packs.keys() if not self.index.pack_in_use(pack)}
+        # One damaged page can hide slots. Freed ones leave no data, so the costly second look is rarely needed.
+        self.index.confirm_empty({pack for pack in empty if not self.files.is_blank(pack)})
+        for pack in sorted(empty):
+            with self.lock:
+                if any(at >> 32 == pack for at in self._slots):
+                    continue
+                self.files.retire(pack)
+            self.files.remove(pack)
+            self._removed.add(pack)
 
 
 def _unwrapped(changes: Mapping[K, tuple[V]]) -> dict[K, V]:

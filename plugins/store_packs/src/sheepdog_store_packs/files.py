@@ -355,6 +355,12 @@ class PackFiles:
                 (begin - start, end - start) for begin, end in file_io.data_ranges(ticket.fd, start, start + length)
             ]
 
+    def is_blank(self, pack: int) -> bool:
+        """Whether the pack certainly has nothing but its stamp."""
+        with suppress(OSError):
+            return file_io.extents(self.path(pack)) == [(self.packs[pack].stamp_at, STAMP_BYTES)]
+        return False
+
     def retire(self, pack: int) -> None:
         """The pack gets no more slots. No ``allocate`` may be running."""
         if self.end >> 32 == pack:
