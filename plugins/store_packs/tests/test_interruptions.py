@@ -11,7 +11,7 @@ from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.errors import StoreDamaged, StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.filestore.store import FileStore
-from sheepdog_store_packs import salvage
+from sheepdog_store_packs import integrity, salvage, sums
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.merging import LAYERS_MIN
@@ -160,6 +160,37 @@ def test_a_create_that_fails_leaves_no_shard(tmp_path, monkeypatch, obstacle, ba
 def records(store):
     """How many checksum records the only disk has."""
     return store._disks.open[0].sums._use(lambda db: len(db.execute("SELECT 1 FROM sums").fetchall())) or 0
+
+
+@pytest.mark.parametrize("cause", ["loss", "crash"])
+def test_the_scrub_drops_records_without_a_shard(tmp_path, monkeypatch, cause):
+    """Live, stale and uncommitted shards keep theirs, and so does a batch that is under way."""
+    disk, write = tmp_path / "disk", PackFiles.write
+
+    def batch(*indexes):
+        shards = [NewShard(key(1, index), BLOCK, [(0, memoryview(NEW))]) for index in indexes]
+        store.create_many(shards, {one.key: b"record" for one in shards})
+
+    monkeypatch.setattr(sums, "DROPS_AT_ONCE", 2)
+    with closing(thin_store(disk)) as store, monkeypatch.context() as patch:
+        batch(0, 1, 2)
+        store.retire(key(1, 1), 3)
+        store.sync_stale()
+        patch.setattr(PackFiles, "write", lambda *what: (store.integrity.verify(again=True), image(disk), write(*what)))
+        batch(3)
+        assert records(store) == 4
+    if cause == "loss":
+        os.truncate(packs(disk)[0], 4 * BLOCK)
+
+    with closing(thin_store(disk if cause == "loss" else tmp_path / "image")) as store:
+        store.integrity.release(store.integrity.findings())
+        create(store, key(1, 4), NEW)
+        store.save_checksums(key(1, 4), None, b"record")
+        monkeypatch.setattr(integrity, "BUILDING_NS_MAX", 0, raising=False)
+        store.integrity.verify(again=True)
+
+        assert records(store) == 4 and not store.exists(key(1, 3))
+        assert all(store.load_checksums(key(1, index), 3 if index == 1 else None) for index in (0, 1, 2, 4))
 
 
 def test_a_replaced_shard_does_not_return_as_zeros(tmp_path):

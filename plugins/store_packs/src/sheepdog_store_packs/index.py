@@ -8,9 +8,11 @@ wait for a commit.
 from __future__ import annotations
 
 import errno
+import heapq
 import os
 import sqlite3
 import threading
+from array import array
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, starmap
@@ -281,15 +283,23 @@ class Index:
 
     def sizes(self) -> Iterator[tuple[Name, int, int]]:
         """The used and the shared blocks of each live shard."""
-        fields = " || ' ' || ".join(("rowid", "low", "shard", "high", "used", "shared"))
-        page = f"SELECT rowid, * FROM shards WHERE rowid > ? AND epoch = {LIVE} ORDER BY rowid LIMIT {PAGE_ROWS}"
-        after = 0
-        while numbers := self._integers(f"SELECT group_concat({fields}, ' ') FROM ({page})", after):
-            if max(numbers[::6]) <= after:
-                raise self.damaged("its rows are out of order")
-            after = max(numbers[::6])
+        for numbers in self._scan(("low", "shard", "high", "used", "shared"), f"epoch = {LIVE}"):
             for _, low, shard, high, used, shared in zip(*[iter(numbers)] * 6, strict=False):
                 yield name_of(low, shard, high, LIVE), used, shared
+
+    def serials(self) -> Iterator[int]:
+        """Of all versions, in order. A row that is renamed meanwhile moves to the end, so it is not missed."""
+        return heapq.merge(*(array("q", sorted(numbers[1::2])) for numbers in self._scan(("serial",))))
+
+    def _scan(self, fields: Sequence[str], condition: str = "true") -> Iterator[list[int]]:
+        """The rowid and these fields of each such shard, as one list for each page."""
+        text, after = " || ' ' || ".join(("rowid", *fields)), 0
+        page = f"SELECT rowid, * FROM shards WHERE rowid > ? AND {condition} ORDER BY rowid LIMIT {PAGE_ROWS}"
+        while numbers := self._integers(f"SELECT group_concat({text}, ' ') FROM ({page})", after):
+            before, after = after, max(numbers[:: len(fields) + 1])
+            if after <= before:
+                raise self.damaged("its rows are out of order")
+            yield numbers
 
     def members(self, family: int) -> list[tuple[Name, Row]]:
         """Certainly all of them, because a member that is overlooked would lose its blocks."""

@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 REWRITES_MAX = 8  # of one index since the start; with more, the disk counts as failed
 RELEASED_AT_ONCE = 256
 NOTE_CHARACTERS_MAX = 300
+BUILDING_NS_MAX = 3600 * 10**9  # a younger checksum record may belong to a shard that has no row yet
 
 
 class PackIntegrity(Integrity):
@@ -64,12 +65,17 @@ class PackIntegrity(Integrity):
         """As ``check``, and also reads each index completely.
 
         :param again: also one that has been verified since the start, and each row, which its next use does anyway.
+            That also drops the checksum records which lost shards and crashes have left behind.
         """
         self.check()
         for disk in self._disks.open:
             if (again or not disk.verified) and not disk.alarm.reason:
                 with suppress(StoreDamaged):
                     disk.index.verify(rows=again)
+                    if again:
+                        end = disk.new_serial() - BUILDING_NS_MAX
+                        disk.commit()
+                        disk.sums.keep_only(disk.index.serials(), end)
                 disk.verified = True
 
     # ---- repairs

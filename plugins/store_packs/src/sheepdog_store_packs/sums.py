@@ -14,10 +14,10 @@ import logging
 import os
 import sqlite3
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, islice, takewhile
 from struct import Struct
 from typing import TypeVar
 
@@ -197,9 +197,19 @@ class SumRecords:
     def drop(self, serials: Sequence[int]) -> None:
         for first in range(0, len(serials), DROPS_AT_ONCE):
             some = serials[first : first + DROPS_AT_ONCE]
-            sql = f"DELETE FROM sums WHERE serial IN ({','.join('?' * len(some))})"
-            with self._lock:
-                self._drops += self._use(partial(_changed_rows, sql, some)) or 0
+            self._delete(f"serial IN ({','.join('?' * len(some))})", some)
+
+    def keep_only(self, serials: Iterator[int], end: int) -> None:
+        """Drops the records below the serial ``end`` that are not among these, which are in order."""
+        kept, after = chain(takewhile(lambda serial: serial < end, serials), [end]), 0
+        while some := list(islice(kept, DROPS_AT_ONCE)):
+            among = ",".join("?" * len(some))
+            self._delete(f"serial > ? AND serial < ? AND serial NOT IN ({among})", [after, some[-1], *some])
+            after = some[-1]
+
+    def _delete(self, condition: str, values: Sequence[int]) -> None:
+        with self._lock:
+            self._drops += self._use(partial(_changed_rows, f"DELETE FROM sums WHERE {condition}", values)) or 0
 
     def flush(self, *, saved: bool = False) -> None:
         """Threads that come during a flush share the next one."""
