@@ -11,7 +11,7 @@ import pytest
 from sheepdog.daemon.storage import checksum_files, saved_sums
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.saved_sums import SavedSums
-from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDamaged
+from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDamaged, StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog_store_packs.files import PackFiles
@@ -215,6 +215,25 @@ def test_a_failed_replacement_leaves_the_record_to_the_next_change(tmp_path, mon
 
     with closing(node(image)) as store:
         assert get(store, KEYS[0]) == NEW
+
+
+@pytest.mark.parametrize(
+    ("owner", "step", "content"), [(PackFiles, "write", OLD), (Index, "commit", NEW)], ids=["data", "commit"]
+)
+def test_a_failed_replacement_leaves_the_checksums_of_the_content(tmp_path, monkeypatch, owner, step, content):
+    """With the other ones, an intact replica would count as corrupt, also after a restart."""
+
+    def refuse(*_):
+        raise StoreFull("no space")
+
+    with closing(filled(tmp_path)) as store:
+        with monkeypatch.context() as patch, pytest.raises(StoreFull):
+            patch.setattr(owner, step, refuse)
+            create(store, KEYS[0], NEW, durable=True)
+        assert get(store, KEYS[0]) == content
+
+    with closing(node(tmp_path)) as store:
+        assert get(store, KEYS[0]) == content and store.known(KEYS[0])
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.EIO], ids=errno.errorcode.get)

@@ -87,19 +87,22 @@ class Checksums(CheckedReads):
     # ---- across a crash
 
     def _renewed(self, key: ShardKey, state: KnownSums) -> None:
-        recent, commits = self._recent, self._commits
-        if recent is None or commits is None:
+        recent = self._recent
+        if recent is None or self._commits is None:
             return
         recent.begin()
         if not recent.active:
             return
-        serial = None
-        with suppress(StoreError):
-            serial = commits.serial(key)
-        if serial is None:
+        if (serial := self._serial(key)) is None:
             recent.forget(key)
         else:
             recent.version(key, serial, state.size, state.sums)
+
+    def _serial(self, key: ShardKey) -> int | None:
+        """``None`` also if the engine cannot tell."""
+        with suppress(StoreError):
+            return None if self._commits is None else self._commits.serial(key)
+        return None
 
     def _announce(self, key: ShardKey, first: int, sums: array[int]) -> None:
         """Blocks are about to get these checksums."""
@@ -445,12 +448,16 @@ class Checksums(CheckedReads):
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]
     ) -> None:
         """``make()`` replaces the shard by one of ``size`` bytes with these sums."""
-        old = self._table.hold(key)
+        old, former = self._table.hold(key), []
         try:
             self._table.drop_saved(key, old)  # flushes also without ``durable``: another shard may commit this one
+            if old is not None and self._commits is not None:
+                former.append(self._commits.serial(key))
             make()
         except BaseException:
-            if old is not None:
+            if former and self._serial(key) not in (None, *former):  # only the commit of the new content has failed
+                self._table.replace(key, size, sums())
+            elif old is not None:
                 self._table.release(key, old)
             raise
         self._table.replace(key, size, sums())
