@@ -299,7 +299,7 @@ class Backend(Protocol):
         """The directory takes its share of the objects; recovery was told.
 
         :param disk_class: replaces the detected one, also after a restart.
-        :raises StoreError: nothing changed.
+        :raises StoreError: nothing changed, or the disk is in use and only its class could not be recorded.
         """
 
     async def drain_disk(self, path: str | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 
 import pytest
@@ -114,6 +115,22 @@ async def test_most_disks(backend, mode):
     await backend.switch("plain")
 
     assert changes == [*range(4, 33), *([33, 32, 32] if mode is VnodeMode.NODE else [31, 31])]
+
+
+async def test_a_disk_without_its_class_keeps_its_shards(backend, monkeypatch):
+    """Other threads use the disk as soon as the store has it."""
+    keys = [ShardKey(data_oid(8, index)) for index in range(40)]
+
+    def refuse(*_):
+        for key in keys:
+            backend.store.create(key, b"x", offset_bytes=0, size_bytes=512, sparse=True, durable=True)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "setxattr", refuse)
+    with pytest.raises(StoreError, match="cannot record the class"):
+        await backend.plug("/more", "ssd")
+
+    assert all(map(backend.store.exists, keys)) and "/more" in backend._paths
 
 
 async def test_another_store(backend, tmp_path):

@@ -235,22 +235,20 @@ class LocalBackend:
                 self.identity.disk_removed(path, self.failed[_without_slashes(path)])
 
     async def plug(self, path: str, disk_class: str | None = None) -> None:
-        """See ``interfaces.Backend``.
-
-        :raises StoreError: nothing changed.
-        """
+        """See ``interfaces.Backend``."""
         store = self._own_store()
         if self._state.mode is VnodeMode.DISK and len(self._paths) >= NODE_DISKS_MAX:
             raise StoreError(f"a sheep announces at most {NODE_DISKS_MAX} disks, and has that many")
 
+        unrecorded: list[StoreError] = []
+
         def add() -> str:
             store.add_disk(path)
+            self.identity.disk_added(_without_slashes(path))
             try:
                 record_class(path, disk_class)
-            except StoreError:
-                store.remove_disk(path)
-                raise
-            self.identity.disk_added(_without_slashes(path))
+            except StoreError as error:
+                unrecorded.append(error)  # the disk stays, because other threads may have put shards on it
             return class_of_disk(_without_slashes(path), self._named_classes)
 
         found = await self.executor.run(add)
@@ -259,6 +257,8 @@ class LocalBackend:
         self.failed.pop(_without_slashes(path), None)
         self.recovery.disks_changed()
         self.disks_changed()
+        if unrecorded:
+            raise StoreError(f"{unrecorded[0]}; the disk is in use without that class") from unrecorded[0]
 
     async def unplug(self, path: str) -> None:
         """The directory is not used any more. With the last one the sheep leaves.
