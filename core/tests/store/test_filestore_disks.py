@@ -507,3 +507,76 @@ def test_a_reader_moves_a_file_under_a_change(make, tmp_path, monkeypatch, chang
         store.write(key, b"new", offset_bytes=0, durable=durable)
 
     assert get(store, key) == (bytes(3) if change == "discard" else b"new")
+
+
+@pytest.fixture
+def flushed(monkeypatch):
+    """The directories that were flushed."""
+    flushed = []
+    monkeypatch.setattr(io, "sync_directory", flushed.append)
+    return flushed
+
+
+@pytest.fixture
+def misplaced(make, tmp_path, flushed):
+    """A store that has flushed everything, and a shard on its first disk that belongs on the second one."""
+    store = make(tmp_path / "one")
+    for key in KEYS:
+        put(store, key, b"old")
+    store.add_disk(str(tmp_path / "two"))
+    store.sync(KEYS)
+    flushed.clear()
+    return store, next(iter(store.misplaced()))
+
+
+@pytest.mark.parametrize("how", ["moved", "replaced"])
+def test_a_removal_flushes_the_former_place(misplaced, flushed, tmp_path, how):
+    """A power loss would otherwise bring the shard back, with its old content."""
+    store, key = misplaced
+    former = place(tmp_path / "one", key).parent
+    get(store, key) if how == "moved" else put(store, key, b"new", durable=True)
+
+    store.remove(key)
+    store.sync([key])
+
+    assert str(former) in flushed
+
+
+def test_a_write_flushes_the_name_that_a_move_has_just_made(misplaced, flushed, tmp_path, monkeypatch):
+    """The reader that moves the file has not come to that yet, and a power loss would leave only the old file."""
+    (store, key), rename, seen = misplaced, os.rename, []
+
+    def interrupted(source, target):
+        store.sync_stale()
+        rename(source, target)
+        flushed.clear()
+        store.write(key, b"new", offset_bytes=0, durable=True)
+        seen.extend(flushed)
+
+    monkeypatch.setattr(os, "rename", interrupted)
+    get(store, key)
+
+    assert seen == [str(place(tmp_path / "two", key).parent)]
+
+
+@pytest.mark.parametrize("cause", ["restart", "failed flush"])
+def test_a_name_is_flushed_later(make, tmp_path, flushed, monkeypatch, cause):
+    """The file exists although its directory was never flushed."""
+
+    def refuse(_):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    store = make(tmp_path)
+    store.sync_stale()
+    if cause == "restart":
+        put(store, KEY, b"old")
+        store = make(tmp_path)
+    else:
+        with monkeypatch.context() as patch, pytest.raises(StoreBusy):
+            patch.setattr(io, "sync_directory", refuse)
+            put(store, KEY, b"old", durable=True)
+    flushed.clear()
+
+    store.sync([KEY])
+
+    assert flushed == [str(place(tmp_path, KEY).parent)]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ShardKey
@@ -22,6 +23,7 @@ class Unflushed:
         self._lock = threading.Lock()
         self._serial = itertools.count(1)
         self._noted: dict[Renamed, int] = {}  # the number of the last change
+        self._changing: str | None = None
 
     def __bool__(self) -> bool:
         return bool(self._noted)
@@ -33,6 +35,17 @@ class Unflushed:
         """These changed."""
         with self._lock:
             self._noted.update(dict.fromkeys(what, next(self._serial)))
+
+    @contextmanager
+    def changing(self, directory: str) -> Iterator[None]:
+        """Inside, others may use a new name there before it is noted, so each flush counts. One thread at a time."""
+        self._changing = directory
+        self.note((directory,))
+        try:
+            yield
+        finally:
+            self.note((directory,))
+            self._changing = None
 
     def flush(self, wanted: Mapping[Renamed, Iterable[str]]) -> None:
         """What changed of these so far survives power loss; costs nothing if nothing did.
@@ -46,5 +59,5 @@ class Unflushed:
             self._flush(directory)
         with self._lock:
             for what, change in changes.items():
-                if self._noted.get(what) == change:
+                if self._noted.get(what) == change and what != self._changing:
                     del self._noted[what]

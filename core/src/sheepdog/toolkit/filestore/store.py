@@ -105,7 +105,7 @@ class FileStore(DirectFiles):
         self._paths = self._use(disks)
         for disk in disks:
             # A former process may have died between a rename and its flush.
-            self._renamed.note(os.path.join(disk.path, name) for name in (*layout.directories(), STALE))
+            self._renamed.note(self._directories(disk))
             self._say_whether_direct(disk)
             self._spares.take_up(disk)
         if len(disks) > 1:
@@ -180,10 +180,9 @@ class FileStore(DirectFiles):
     def _named(self, path: str, durable: bool) -> None:
         """A file has got its name."""
         directory = os.path.dirname(path)
+        self._renamed.note((directory,))  # also for the next flush, should this one fail
         if durable:
-            io.sync_directory(directory)
-        else:
-            self._renamed.note((directory,))
+            self._renamed.flush({directory: (directory,)})
 
     def _temporary(self, path: str) -> str:
         return f"{path}.{next(self._serial):x}{TEMPORARY}"
@@ -210,9 +209,14 @@ class FileStore(DirectFiles):
             os.rename(temporary, path)
             self._drop(path)
             for disk in paths.disks_for(key)[1:]:
-                other = paths.on(disk, key)
-                io.unlink_if_there(other)
-                self._drop(other)
+                with suppress(FileNotFoundError):
+                    self._unlink(paths.on(disk, key))
+
+    def _unlink(self, path: str) -> None:
+        """Until its directory is flushed, a power loss can bring the file back, also after its shard was removed."""
+        os.unlink(path)
+        self._drop(path)
+        self._renamed.note((os.path.dirname(path),))
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         if durable or self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
@@ -429,16 +433,13 @@ class FileStore(DirectFiles):
         found = False
         with self._names:
             for disk in paths.disks_for(key):
-                path = paths.on(disk, key)
                 try:
-                    os.unlink(path)
+                    self._unlink(paths.on(disk, key))
                 except FileNotFoundError:
                     continue
                 except OSError as error:
                     raise disk.trouble(error, f"removing {file_name(key)}") from error
                 found = True
-                self._drop(path)
-                self._renamed.note((os.path.dirname(path),))
         if not found:
             self._check_all(paths)
             raise self._missing(key)
@@ -537,9 +538,10 @@ class FileStore(DirectFiles):
             self._renamed.flush(renamed)
 
     def sync_stale(self) -> None:
-        places = (*self._layout.directories(), STALE)
-        directories = (os.path.join(disk.path, place).rstrip("/") for disk in self._paths.disks for place in places)
-        self._renamed.flush({directory: (directory,) for directory in directories})
+        self._renamed.flush({one: (one,) for disk in self._paths.disks for one in self._directories(disk)})
+
+    def _directories(self, disk: Disk) -> list[str]:
+        return [os.path.join(disk.path, place).rstrip("/") for place in (*self._layout.directories(), STALE)]
 
     def _exchanged_in(self, key: ShardKey) -> tuple[str, ...]:
         """The directories with the two names that were exchanged."""
@@ -666,9 +668,9 @@ class FileStore(DirectFiles):
                 os.utime(target_fd, ns=(before.st_atime_ns, before.st_mtime_ns))
 
             # Durable, since the only other copy goes right after.
-            self._place(home, target, fill, durable=True, finish=lambda temporary: os.rename(temporary, target))
-            os.unlink(source)
-            self._drop(source)
+            with self._renamed.changing(os.path.dirname(target)):
+                self._place(home, target, fill, durable=True, finish=lambda temporary: os.rename(temporary, target))
+            self._unlink(source)
         except io.SourceFailed as failure:
             raise disk.trouble(failure.error, f"moving {source}") from failure
         except OSError as error:
