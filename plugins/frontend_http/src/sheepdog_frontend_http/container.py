@@ -62,7 +62,7 @@ from sheepdog_frontend_http.layout import (
     unpack_page,
 )
 from sheepdog_frontend_http.space import Space
-from sheepdog_frontend_http.tasks import NamedLocks, for_each
+from sheepdog_frontend_http.tasks import NamedLocks, check_held, for_each
 
 logger = logging.getLogger(__name__)
 
@@ -334,7 +334,7 @@ class Container:
             else:
                 await self._write(map_, record.slot, made.onode, made.data)
             await self._remove_sources(self._source_slots[number], map_)
-            map_.has(0)  # raises if the page in memory is that of a later turn
+            check_held(map_)  # or the page in memory is that of a later turn
             # no await until the page says it all
             self._page.count_change(record, None if made is None else made.onode.size)
             self._page.hidden += (waste is not None) - len(sources) + hidden * ((new is not None) - (old is not None))
@@ -531,7 +531,7 @@ class Container:
         for slot, onode in ((record.slot, now), (record.garbage, waste)):
             if done and onode is not None:
                 await self.directory.connect(onode.name, slot, map_)
-        map_.has(0)  # raises if the page in memory is that of a later turn
+        check_held(map_)  # or the page in memory is that of a later turn
         # no await until the page says it all
         self._page.count_change(record, None if now is None else now.size)
         self._page.hidden += (record.garbage != NO_SLOT) + record.hidden  # too many at worst; the keeper corrects that
@@ -595,7 +595,7 @@ class Container:
             if extents is not None:
                 onode = replace(onode, extents=extents, size=sum(one.length for one in extents), inline=False)
             if allocator is not None:
-                allocator.has(0)  # or it raises
+                check_held(allocator)
             await self._write(map_, now.slot, onode)
         return Found(now.slot, onode)
 
@@ -645,7 +645,7 @@ async def insist(action: Callable[[], Awaitable[None]], map_: HeldMap | None = N
     attempts = 0
     while True:
         if map_ is not None:
-            map_.has(0)  # or it raises
+            check_held(map_)
         try:
             return await action()
         except SheepdogError as error:

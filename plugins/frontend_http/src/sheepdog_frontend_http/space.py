@@ -3,7 +3,7 @@
 Every block in use belongs to exactly one onode of the container, perhaps a hidden one. Taking and freeing blocks
 touches the table of free space, the volume's map and that onode. What is being done is written down first (``Intent``),
 and whoever is next to hold the volume ends it. A sheep that has left the cluster for a moment has lost its hold, and
-its blocks may belong to another object by then. So each step first checks the hold (``HeldMap.has`` raises).
+its blocks may belong to another object by then. So each step first checks the hold (``check_held``).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import anyio
 from sheepdog.api import HeldMap, Hypervolume, StoreFull
 from sheepdog_frontend_http.demand import OnDemand
 from sheepdog_frontend_http.layout import INTENT_AT, NO_INTENT, PAGE_BYTES, Extent, FreeTable, Intent, unpack_intent
+from sheepdog_frontend_http.tasks import check_held
 
 HOLD_S = 60.0
 REMOVALS_MAX = 256  # blocks that are removed while uploads wait for the allocator
@@ -82,7 +83,7 @@ class Space:
                 if not extents:
                     return
                 batch = list(islice(_blocks(extents), removed, removed + REMOVALS_MAX))
-                map_.has(0)
+                check_held(map_)
                 await self.volume.remove(batch)
                 removed += len(batch)
                 if removed == sum(one.count for one in extents):
@@ -134,12 +135,12 @@ class Space:
         await self._intend(map_, None)
 
     async def _intend(self, map_: HeldMap, intent: Intent | None) -> None:
-        map_.has(0)
+        check_held(map_)
         await self.volume.write(0, INTENT_AT, NO_INTENT if intent is None else intent.pack())
 
     async def _save(self, map_: HeldMap, intent: Intent) -> None:
         """The table is stored, as a whole or not at all."""
-        map_.has(0)
+        check_held(map_)
         packed = self._table.pack()
         if len(packed) <= PAGE_BYTES:
             await self.volume.write(0, 0, packed)

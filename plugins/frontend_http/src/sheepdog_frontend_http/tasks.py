@@ -8,7 +8,17 @@ from typing import TypeVar
 
 import anyio
 
+from sheepdog.api import HeldMap
+
 T = TypeVar("T")
+
+
+def check_held(map_: HeldMap) -> None:
+    """No other sheep has held the volume since this hold began. A sheep loses its holds when it leaves the cluster.
+
+    :raises SheepdogError: the hold is lost, so whatever was read under it may be outdated.
+    """
+    map_.has(0)  # a map refuses every use after that
 
 
 @contextmanager
