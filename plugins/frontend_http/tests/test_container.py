@@ -7,6 +7,8 @@ import random
 import anyio
 import pytest
 
+from sheepdog.api import SheepdogError
+from sheepdog_frontend_http.accounts import BadName
 from sheepdog_frontend_http.layout import BLOCK_BYTES, INLINE_BYTES_MAX, slot_of
 
 pytestmark = pytest.mark.anyio
@@ -161,3 +163,32 @@ async def test_a_sheep_that_dies_anywhere(sheep, whole, seed):
     assert whole(sheep.hypervolumes) == sorted(left_over)
     assert await sheep.counts() == (len(left_over), sum(map(len, left_over.values())))
     assert await sheep.names() == sorted(left_over)
+
+
+async def test_objects_outlast_the_loss_of_their_container_entry(sheep):
+    """Many clients create a container whenever it seems to be missing. That does not replace volumes with objects."""
+    await sheep.put(b"one", b"data")
+    account = sheep.hypervolumes.blocks("a")
+    slot, page = account.popitem()
+
+    with pytest.raises(BadName):
+        await sheep.accounts.create_container("a", "c")
+
+    account[slot] = page
+    assert await sheep.get(b"one") == b"data"
+
+
+async def test_a_name_is_free_after_an_interrupted_deletion(sheep, whole, monkeypatch):
+    """The volumes that are left have garbage and no object, so they are replaced."""
+    await sheep.put(b"one", content(BLOCK_BYTES))
+    await sheep.remove(b"one")
+
+    async def fail(name):
+        raise SheepdogError("a planted failure")
+
+    with monkeypatch.context() as patch, pytest.raises(SheepdogError):
+        patch.setattr(sheep.hypervolumes, "delete", fail)
+        await sheep.accounts.delete_container("a", "c")
+
+    assert await sheep.accounts.create_container("a", "c")
+    assert whole(sheep.hypervolumes) == []

@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 
 import anyio
 
-from sheepdog.api import Hypervolume, Hypervolumes, InvalidParameters, Services, VdiExists, VdiNotFound, data_oid
+from sheepdog.api import (
+    HeldMap,
+    Hypervolume,
+    Hypervolumes,
+    InvalidParameters,
+    Services,
+    VdiExists,
+    VdiNotFound,
+    data_oid,
+)
 from sheepdog_frontend_http.container import Container, Gone
 from sheepdog_frontend_http.demand import OnDemand
 from sheepdog_frontend_http.directory import Directory
 from sheepdog_frontend_http.index import Index
-from sheepdog_frontend_http.layout import CONTAINER_NAME_BYTES_MAX, PAGE_BYTES, Page, unpack_page
+from sheepdog_frontend_http.layout import CONTAINER_NAME_BYTES_MAX, HIDDEN, PAGE_BYTES, Page, unpack_page
 from sheepdog_frontend_http.records import Records
 from sheepdog_frontend_http.space import Space
-from sheepdog_frontend_http.tasks import for_each
+from sheepdog_frontend_http.tasks import check_held, for_each
 
 logger = logging.getLogger(__name__)
 
@@ -125,7 +134,7 @@ class Accounts:
             async with account.volume.hold() as map_, self._lock:
                 if await account.pages(map_.blocks()):
                     raise NotEmpty(name)
-                await self._hypervolumes.delete(name)
+                await self._delete(name, map_)
             await self._forget(name)
 
     async def containers(self, name: str) -> list[Page]:
@@ -184,10 +193,10 @@ class Accounts:
                 if await account.find(name):
                     return False
                 for one in (volume_name, f"{volume_name}/allocator"):
-                    await self._create_anew(one)
-                data = await self._hypervolumes.open(f"{volume_name}/allocator", user=USER)
-                await Space.format(data)
-                await data.aclose()
+                    await self._create_anew(one, map_, directory=one == volume_name)
+                async with aclosing(await self._hypervolumes.open(f"{volume_name}/allocator", user=USER)) as data:
+                    check_held(map_)  # or the name may have led to the allocator of another sheep's container
+                    await Space.format(data)
                 slot = await account.directory.place(name.encode())
                 try:
                     now = int(self._services.clock.time())
@@ -198,17 +207,42 @@ class Accounts:
                     account.directory.placed(slot)
         return True
 
-    async def _create_anew(self, volume: str) -> None:
-        """An empty hypervolume is there. A crash may have left one of a container that never was, or is no more."""
+    async def _create_anew(self, volume: str, map_: HeldMap, *, directory: bool) -> None:
+        """An empty hypervolume is there. A crash may have left one of a container that never was, or is no more.
+
+        :raises BadName: the volume of that name has data.
+        """
         try:
             await self._hypervolumes.create(volume)
         except VdiExists:
             try:
-                await self._hypervolumes.delete(volume)
+                if directory and await self._has_objects(volume):
+                    check_held(map_)
+                    raise BadName(
+                        f"volume {volume} has objects, but its account has no entry for it: choose another name, or "
+                        "delete the volume"
+                    ) from None
+                await self._delete(volume, map_)
             except InvalidParameters:
                 raise BadName(f"{volume} is a disk volume: choose another name") from None
             logger.info("volume %s belongs to no container and is replaced", volume)
             await self._hypervolumes.create(volume)
+
+    async def _has_objects(self, directory: str) -> bool:
+        """Whether a client has stored something in that volume. A block that is lost may have been an object."""
+        async with aclosing(await self._hypervolumes.open(directory, user=USER)) as volume:
+            async with volume.hold() as map_:
+                slots = map_.blocks()
+            for slot in slots:
+                first = await volume.read(slot, 0, 1)
+                if first is None or bytes(first) not in (b"\0", HIDDEN):
+                    return True
+        return False
+
+    async def _delete(self, volume: str, map_: HeldMap) -> None:
+        """Deletes by name, which is safe only while the account is held: else the name may have a new owner."""
+        check_held(map_)
+        await self._hypervolumes.delete(volume)
 
     async def delete_container(self, account_name: str, name: str) -> None:
         """It is gone, with its volumes.
@@ -236,7 +270,7 @@ class Accounts:
             try:
                 for one in (f"{account_name}/{name}/allocator", f"{account_name}/{name}"):
                     with suppress(VdiNotFound, InvalidParameters):  # an earlier attempt came this far
-                        await self._hypervolumes.delete(one)
+                        await self._delete(one, map_)
             finally:
                 await self._close((account_name, name))
 

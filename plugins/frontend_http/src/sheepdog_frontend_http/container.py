@@ -312,9 +312,11 @@ class Container:
         try:
             for one in ([] if old else [name]) + ([garbage_name(left)] if left else []):
                 reserved.append(await self.directory.place(one, look if one == name else None))
+            check_held(map_)  # or the page of a later turn would count the change from an outdated ``old``
         except BaseException:
-            if reserved:  # settling gives the block back
-                self._page.pending[number] = Pending(reserved[0], number, hidden=True)
+            if reserved:  # settling gives the blocks back
+                second = reserved[1] if len(reserved) > 1 else NO_SLOT
+                self._page.pending[number] = Pending(reserved[0], number, garbage=second, hidden=True)
             raise
         hidden = name.startswith(HIDDEN)
         record = Pending(
