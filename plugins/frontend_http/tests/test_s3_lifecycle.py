@@ -98,6 +98,40 @@ def test_an_object_that_is_replaced_meanwhile_stays(monkeypatch):
     run(1, scenario, sheep=1)
 
 
+@pytest.mark.parametrize(("step", "query"), [("listing", ""), ("uploads_of", "?uploads")])
+def test_rules_that_were_removed_delete_nothing_more(monkeypatch, step, query):
+    """A pass has read the rules before their removal. Neither old nor newly stored data goes after it."""
+    shrink(monkeypatch)
+    method = getattr(expiry, step)
+    rule = (
+        f"{ON}<Filter/><Expiration><Date>2000-01-01T00:00:00Z</Date></Expiration>"
+        "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
+    )
+
+    async def scenario(world):
+        here = world.sheep[0]
+        here.running.cancel()
+
+        async def then_removed(*arguments, **more):
+            found = await method(*arguments, **more)
+            assert (await here.ask("DELETE", "/box?lifecycle")).status == 204
+            await world.put(here, "one", 6)
+            return found
+
+        monkeypatch.setattr(expiry, step, then_removed)
+        for key in ("one", "two"):
+            await world.put(here, key, 5)
+            await world.begin_parts(here, key, [])
+        await trio.sleep(3 * DAY_S)
+        await quiet(here).ask("PUT", "/box?lifecycle", configuration(rule))
+        await trio.sleep(60)
+
+        assert await keys(here, query) == ["one", "two"]
+        assert len((await world.get(here, "one")).body) == 6
+
+    run(1, scenario, sheep=1)
+
+
 @pytest.mark.parametrize(
     ("rule", "code"),
     [
@@ -106,6 +140,8 @@ def test_an_object_that_is_replaced_meanwhile_stays(monkeypatch):
         (f"{ON}<Filter><Prefix>a</Prefix><Prefix>b</Prefix></Filter>{AFTER_A_DAY}", "MalformedXML"),
         (f"{ON}<Filter/><Prefix>a</Prefix>{AFTER_A_DAY}", "MalformedXML"),
         (f"{ON}{AFTER_A_DAY}", "MalformedXML"),
+        (f"{ON}<Filter>logs/</Filter>{AFTER_A_DAY}", "MalformedXML"),
+        (f"{ON}<Filter><And><Prefix/>logs/</And></Filter>{AFTER_A_DAY}", "MalformedXML"),
         (f"<Status>enabled</Status><Filter/>{AFTER_A_DAY}", "MalformedXML"),
         (f"{ON}<Filter/><Expiration><Days>0</Days></Expiration>", "InvalidArgument"),
         (f"{ON}<Filter/><Expiration><Date>2030-01-01T12:00:00Z</Date></Expiration>", "InvalidArgument"),

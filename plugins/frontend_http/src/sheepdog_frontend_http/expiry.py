@@ -29,11 +29,15 @@ logger = logging.getLogger(__name__)
 
 DONE: Final = PRIVATE + b"expired"  # says for which day and rules the last pass was
 ROUND_S: Final = 3600.0
-BATCH: Final = 100  # objects between two looks at the rules
+BATCH: Final = 100  # objects of one listing
 
 
 class _Stays(Exception):
     """The object, as it is now, has not expired."""
+
+
+class _Outdated(Exception):
+    """The rules have changed during the pass. The sheep that has changed them applies the new ones."""
 
 
 class Expiry:
@@ -67,7 +71,7 @@ class Expiry:
                 try:
                     async with self._accounts.bucket(account, name, visit=True) as bucket:
                         await self._apply(bucket)
-                except (NoAccount, NoContainer):
+                except (NoAccount, NoContainer, _Outdated):
                     continue
                 except (SheepdogError, TimeoutError) as error:
                     logger.warning(
@@ -97,17 +101,17 @@ class Expiry:
         aborted = expired = 0
         for upload in await uploads_of(bucket):
             if any(rule.aborts(upload.key.encode(), upload.head.onode.created, now) for rule in rules):
+                await _check_rules(bucket, stored)
                 aborted += await bucket.container.release(upload.head)  # the keeper frees its parts
         for prefix in _prefixes(rules):
             start, more = b"", True
             while more:
-                if await bucket.records.read(RECORD) != stored:
-                    return  # the sheep that has changed the rules applies the new ones
+                await _check_rules(bucket, stored)
                 await bucket.index.refresh()
                 rows, more = await listing(bucket.index, prefix=prefix, delimiter=b"", start=start, limit=BATCH)
                 for row in rows:
                     start = row.name
-                    expired += row.entry is not None and await _expire(bucket, row.entry, rules, now)
+                    expired += row.entry is not None and await _expire(bucket, row.entry, stored, rules, now)
         await bucket.records.set(DONE, stamp)
         if aborted or expired:
             logger.info("bucket %s: objects expired: %d, uploads aborted: %d", bucket.container.name, expired, aborted)
@@ -122,24 +126,31 @@ def _prefixes(rules: Sequence[Rule]) -> list[bytes]:
     return found
 
 
-async def _expire(bucket: Bucket, entry: Entry, rules: Sequence[Rule], now: float) -> bool:
+async def _check_rules(bucket: Bucket, stored: bytes) -> None:
+    """:raises _Outdated: the bucket has other rules by now, or none."""
+    if await bucket.records.read(RECORD) != stored:
+        raise _Outdated
+
+
+async def _expire(bucket: Bucket, entry: Entry, stored: bytes, rules: Sequence[Rule], now: float) -> bool:
     """Whether the object has expired, and is deleted."""
     likely = [rule for rule in rules if rule.expires(entry.name, entry.size, entry.modified / 10**9, now)]
     if not likely:
         return False
-    decide = partial(_check_expired, likely, now)
+    decide = partial(_check_expired, entry, likely, now)
     try:
         if all(rule.tags for rule in likely):  # most objects may lack the tags: find that out without the directory
             decide(await bucket.container.find(entry.name))
+        await _check_rules(bucket, stored)
         await bucket.container.change(entry.name, decide)
     except _Stays:
         return False
     return True
 
 
-def _check_expired(rules: Sequence[Rule], now: float, found: Found | None) -> None:
-    """:raises _Stays: the present version, which may be newer than the listing, matches no rule."""
-    if found is None or not found.onode.complete:
+def _check_expired(entry: Entry, rules: Sequence[Rule], now: float, found: Found | None) -> None:
+    """:raises _Stays: the object matches no rule, or is newer than the listing and so perhaps than the rules' end."""
+    if found is None or not found.onode.complete or found.onode.modified != entry.modified:
         raise _Stays
     onode, tags = found.onode, found.onode.metadata.get("tags", {})
     tagged = [rule for rule in rules if rule.tags.items() <= tags.items()]

@@ -111,6 +111,13 @@ def _scope(rule: Element) -> Element:
     return scope
 
 
+def _refuse_text(rule: Element) -> None:
+    """A filter whose prefix lacks its element would match all objects."""
+    for one in (*rule.iter("Filter"), *rule.iter("And")):
+        if any((text or "").strip() for text in (one.text, *(child.tail for child in one))):
+            raise S3Error("MalformedXML", f"{one.tag} must not contain text: put a prefix into Prefix")
+
+
 def _once(element: Element) -> Element:
     names = [child.tag for child in element if child.tag != "Tag"]
     if len(set(names)) != len(names):
@@ -138,6 +145,7 @@ async def put(call: Call) -> None:
     async with call.open() as bucket:
         for rule in root:
             _rule(rule)
+            _refuse_text(rule)
             if rule.find("ID") is None:
                 SubElement(rule, "ID").text = f"{bucket.container.new_number():016x}"
         await bucket.records.set(RECORD, document(ROOT, children(root)))
