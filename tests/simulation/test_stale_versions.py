@@ -10,8 +10,11 @@ from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.model.ids import vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
+from sheepdog.wire.header import Request
+from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
+from .outages import Scene
 from .test_summaries import FORGOTTEN_S, Disk, away, back
 
 
@@ -222,5 +225,58 @@ def test_all_nodes_die_before_returned_ones_have_checked_their_stores(monkeypatc
         for number in range(5):
             await simulation.restart(number)
         await disk.check()
+
+    simulate(1, scenario, setup="init")
+
+
+async def lower_unchecked(simulation, monkeypatch):
+    """The volume has two replicas instead of three. Node 2 still has its surplus ones, which have missed a write."""
+    disk = await Disk().make(simulation)
+    stall_checks(monkeypatch, simulation.nodes[2])
+    await simulation.nodes[0].sheep.control.vdis.alter_copies(vid_of(disk.oids[0]), 2, 0)
+    await trio.sleep(1)
+    await disk.write(disk.oids, b"y")
+    await trio.sleep(FORGOTTEN_S)
+    await disk.write(disk.oids[:1], b"z")  # flushes the notes, so that older writes are forgotten on disk too
+    return disk
+
+
+@pytest.mark.parametrize("cause", ["the count is raised", "a node stays down"])
+def test_all_nodes_die_after_a_volume_got_fewer_replicas(monkeypatch, cause):
+    """Surplus replicas that are needed again after the restart are not taken for current ones."""
+
+    async def scenario(simulation):
+        disk, scene = await lower_unchecked(simulation, monkeypatch), Scene(simulation)
+        if cause == "the count is raised":
+            await scene.sheep(0).control.vdis.alter_copies(vid_of(disk.oids[0]), 3, 0)
+            await trio.sleep(1)
+        await scene.crash()
+        await scene.start(0, 2)
+        if cause == "the count is raised":
+            await scene.start(1)
+        else:
+            await scene.sheep(0).control.admin.force_recover(Request(Op.FORCE_RECOVER, data_length=1 << 20))
+        await disk.check()
+        assert not simulation.nodes[2].notes._saved.lowered
+
+    simulate(1, scenario, setup="init")
+
+
+def test_node_that_leaves_an_epoch_after_a_volume_got_fewer_replicas(monkeypatch):
+    """Its surplus replicas belonged to it again in its last epoch, but do not count for that one."""
+
+    async def scenario(simulation):
+        disk = await lower_unchecked(simulation, monkeypatch)
+        oid = next(oid for oid in disk.oids if 2 not in simulation.copies_of(oid, 2))
+        epoch = simulation.nodes[2].sheep.state.epoch
+        await simulation.kill(1)
+        await members(simulation, 2)
+        await simulation.kill(2)
+        await members(simulation, 1)
+        monkeypatch.setattr(Passes, "run", lambda *_: trio.sleep(1))
+        await simulation.restart(2)
+        await members(simulation, 2)
+        assert 0 < simulation.nodes[2].sheep.recovery.stale.newest(ShardKey(oid)) <= epoch
+        assert not simulation.nodes[2].notes._saved.lowered
 
     simulate(1, scenario, setup="init")

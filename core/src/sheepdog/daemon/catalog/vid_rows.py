@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import logging
 from collections.abc import Iterator
+from dataclasses import replace
 
 import cbor2
 
@@ -50,13 +51,23 @@ class VidRows:
                 yield VID, key, text
 
     def resume(self) -> None:
-        found = (_unpack(row.text or "") for row in self._settings.of(VID).values())
-        self._state.vdis.merge(filter(None, found))
+        table = self._state.vdis
+        rows = [row for setting in self._settings.of(VID).values() if (row := _unpack(setting.text or ""))]
+        table.merge(rows)
+        for row in rows:
+            # ``alter-copy`` makes no revision, and the table may come from a replica of the inode that has missed it.
+            known = table.get(row.vid)
+            if known and row.name and known.copies != row.copies and _identity(known) == _identity(row):
+                table.put(replace(known, copies=row.copies))
 
     def _restore(self, touched: object) -> None:
         """A joiner gets the table and the rows together, so it need not compare them all."""
         if isinstance(touched, list):
             self._state.vdis.touched = set(touched)
+
+
+def _identity(state: VdiState) -> tuple[bytes, int, int]:
+    return state.name, state.revision, state.copy_policy
 
 
 def _pack(state: VdiState) -> str:

@@ -95,12 +95,14 @@ class Aside:
         unchecked = (state.epoch, state.ring, {} if lowered is None else dict((lowered,)))
         if lowered is not None or not self._rings or self._rings[-1] != unchecked:
             self._rings.append(unchecked)
+        if lowered is not None:
+            self._standing.progress.lowered = _lowered(self._rings)
         if len(self._rings) > 1 or self._given_again():
             self._shards.gate = self._doubtful
 
-    def missed(self, epochs: range) -> None:
-        """Epochs that began and were not acted upon before the process ended."""
-        self._rings, self._checked = [(epoch, None, {}) for epoch in epochs], None
+    def missed(self, unchecked: Sequence[tuple[int, dict[int, int]]]) -> None:
+        """Epochs and lowered replica counts that were not acted upon before the process ended."""
+        self._rings, self._checked = [(epoch, None, lowered) for epoch, lowered in unchecked], None
 
     def clear(self) -> None:
         """There is nothing to be checked."""
@@ -128,20 +130,22 @@ class Aside:
         if self._final is final:  # else we left and came again meanwhile
             self._final = frozenset()
         while self._rings:
-            for at, (epoch, ring, _) in enumerate(self._rings):
+            for at, (epoch, ring, lowered) in enumerate(self._rings):
                 if ring is None:
                     known = await self._ring(epoch)
-                    if at >= len(self._rings) or self._rings[at] != (epoch, None, {}):
+                    if at >= len(self._rings) or self._rings[at] != (epoch, None, lowered):
                         return
                     # Of an epoch that nobody knows any more nothing can be said.
-                    self._rings[at] = (epoch, known if known is not None else self._state.ring, {})
+                    self._rings[at] = (epoch, known if known is not None else self._state.ring, lowered)
             rings, causes = list(self._rings), self._causes
             sequence = [ring for _, ring, _ in rings if ring is not None]
             if not self._keeps_all(sequence):
                 await self.retire(self._last_valid(rings, same_epoch=len(rings) == 1 and not lifted))
             # Before the gate opens: a restart would take what is written from then on for older than these rings.
-            if self._rings[: len(rings)] == rings and rings[-1][0] > self._standing.progress.retired:
-                self._standing.progress.retired = rings[-1][0]
+            progress = self._standing.progress
+            if self._rings[: len(rings)] == rings and (rings[-1][0] > progress.retired or progress.lowered):
+                progress.retired = max(progress.retired, rings[-1][0])
+                progress.lowered = _lowered(self._rings[len(rings) :])
                 await self._executor.run(self._standing.notes.save)
             if self._rings[: len(rings)] != rings:
                 return
@@ -182,13 +186,13 @@ class Aside:
 
         return last_valid
 
-    async def retire_unchecked(self, rings: Mapping[int, Ring]) -> None:
+    async def retire_unchecked(self, rings: Sequence[_Unchecked]) -> None:
         """The live shards that did not belong here in one of these epochs are marked stale under the one before.
 
         :raises SheepdogError: not yet; to be tried again.
         """
         if rings:
-            await self.retire(self._last_valid([(*one, {}) for one in rings.items()], same_epoch=False))
+            await self.retire(self._last_valid(rings, same_epoch=False))
             self.handed = {}
 
     async def retire_changed(self, changed: Bitmaps, epoch: int) -> None:
@@ -254,3 +258,8 @@ class Aside:
             for epoch in (None, due[key]):
                 self._shards.store.preload(list(due), epoch=epoch)
         self._index.retire(key, due[key])
+
+
+def _lowered(rings: Sequence[_Unchecked]) -> list[list[int]]:
+    """As ``Progress.lowered``."""
+    return [[epoch, *one] for epoch, _, lowered in rings for one in lowered.items()]

@@ -28,7 +28,7 @@ import threading
 import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields
-from itertools import islice
+from itertools import chain, islice
 from struct import Struct
 
 from sheepdog.daemon.objects.unsettled import Marks
@@ -73,6 +73,8 @@ class Progress:
     :param gathered_with: node -> the newest gathered epoch of which it was a member. It had handed over everything that
         it held before that epoch.
     :param disks: the directories that objects were stored in: without one of them, something may be missing.
+    :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
+        replaced and never changed, because a worker thread may be saving it.
     """
 
     ctime: int = 0
@@ -82,6 +84,13 @@ class Progress:
     disabled: bool = False
     disks: list[str] = field(default_factory=list)
     gathered_with: dict[str, int] = field(default_factory=dict)
+    lowered: list[list[int]] = field(default_factory=list)
+
+    def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
+        """In their order, the unchecked epochs before ``last``, and the lowered replica counts (by vid) up to it."""
+        epochs: list[tuple[int, dict[int, int]]] = [(epoch, {}) for epoch in range(self.retired + 1, last)]
+        lowered = [(epoch, {vid: copies}) for epoch, vid, copies in self.lowered if self.retired <= epoch <= last]
+        return sorted(epochs + lowered, key=lambda one: one[0])
 
     def learn(self, gathered_with: Mapping[str, int]) -> None:
         """Adds to ``gathered_with``, in a new dictionary: a worker thread may be saving the old one."""
@@ -189,11 +198,12 @@ class FileNotes(Notes):
             known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
             disks = known.pop("disks", [])
             gathered_with = dict(known.pop("gathered_with", {}))
-            if not all(isinstance(value, int) for value in (*known.values(), *gathered_with.values())):
+            lowered = [[epoch, vid, copies] for epoch, vid, copies in known.pop("lowered", [])]
+            if not all(isinstance(value, int) for value in chain(known.values(), gathered_with.values(), *lowered)):
                 raise ValueError("not a number")
             if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
                 raise ValueError("not a list of disks")
-            self.progress = Progress(**known, disks=disks, gathered_with=gathered_with)
+            self.progress = Progress(**known, disks=disks, gathered_with=gathered_with, lowered=lowered)
         except (OSError, ValueError, TypeError) as error:
             logger.warning("%s is ignored: %s", self._path, error)
 

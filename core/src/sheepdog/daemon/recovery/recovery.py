@@ -232,6 +232,7 @@ class Recovery:
         if after < before and self._aside is not None and self._record is not None:
             self._aside.add((vid, after))
             self._record.copies_lowered()
+            self._save_soon()
         self.membership_changed(self._state.ring, False)
 
     def volume_deleted(self) -> None:
@@ -281,7 +282,7 @@ class Recovery:
             self.standing.progress = noted
             if noted.retired and not self._returning.fresh and self._aside is not None:
                 # Epochs may have begun that this sheep did not live to act upon.
-                self._aside.missed(range(noted.retired + 1, state.epoch))
+                self._aside.missed(noted.unchecked(state.epoch))
             self._look_for_disks()
             if crashed and not self._returning.fresh:
                 marked = self.standing.notes.recall()

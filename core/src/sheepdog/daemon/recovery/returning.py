@@ -73,15 +73,16 @@ class Returning:
         await self._retire(lambda aside, valid: aside.retire_changed(changed, valid), epoch)
 
     async def note_retired(self, epoch: int) -> None:
-        notes = self._standing.notes
-        if self.fresh and notes.progress.ctime == self._state.ctime and notes.progress.retired != epoch:
-            notes.progress.retired = epoch
-            await self._executor.run(notes.save)
+        noted = self._standing.notes.progress
+        if self.fresh and noted.ctime == self._state.ctime and (noted.retired != epoch or noted.lowered):
+            noted.retired, noted.lowered = epoch, []
+            await self._executor.run(self._standing.notes.save)
 
-    def _unchecked(self, last: int) -> range:
+    def _unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """The epochs before ``last`` in which a live shard may have missed changes, although it belonged here later."""
         noted = self._standing.notes.progress
-        return range(noted.retired + 1, last) if noted.retired and noted.ctime == self._state.ctime else range(0)
+        known = noted.retired and noted.ctime == self._state.ctime
+        return [one for one in noted.unchecked(last) if one[0] < last] if known else []
 
     async def _retire(self, retire: Callable[[Aside, int], Awaitable[None]], epoch: int) -> None:
         self.fresh = True
@@ -90,7 +91,8 @@ class Returning:
             return
         self._aside.clear()
         epoch = await self._surely_valid(epoch)
-        rings = {one: ring for one in self._unchecked(epoch) if (ring := await self._ring_of(one)) is not None}
+        unchecked = self._unchecked(epoch)
+        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
         while True:
             try:
                 await self._aside.retire_unchecked(rings)
