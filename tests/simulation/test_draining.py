@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.errors import StoreDeviceError
+from sheepdog.management.errors import JobFailed
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member, all_jobs
 from sheepdog.model.node import VnodeMode
@@ -13,6 +15,7 @@ from sheepdog.wire.results import Result
 
 from .cases import seeds, slow_except
 from .guests import Guest
+from .managing import api
 from .operations import KINDS, OBJECTS, Refused, Site, run, vote
 from .outages import Scene, survive_ends
 from .test_faults import judge
@@ -318,6 +321,23 @@ def test_drain_a_disk(copies, seed):
             await site.command("drain", 1, disk="/a")
 
     run(scenario, seed, disks=("/a", "/b"))
+
+
+def test_a_disk_that_fails_is_not_drained():
+    """Its shards have not moved, so the job fails."""
+
+    async def scenario(simulation):
+        site = await Site(simulation).build(1, 1, objects=12)
+        sheep = site.nodes[0].sheep
+        slow_down(site)
+        await site.command("drain", 0, disk="/a")
+        await trio.sleep(1)
+        assert sheep.backend.store.uses_disk("/a")
+        sheep.backend.device_failed(StoreDeviceError("input/output error", path="/a"))
+        with pytest.raises(JobFailed, match="the disk failed before it was empty"):
+            await api(simulation, 0).wait("disk-drain-10.0.0.1:7000")
+
+    run(scenario, disks=("/a", "/b"))
 
 
 @pytest.mark.slow

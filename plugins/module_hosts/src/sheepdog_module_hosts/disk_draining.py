@@ -146,10 +146,13 @@ class DiskDrains(Kind):
                 raise
             await member.drain_disk(None)
         if self.path(self._state.me.id) == path:
-            stays = path in member.disks()
-            outcome = Outcome(FAILED, "it is the last disk of its node") if stays else Outcome(DONE)
-            ended = self._jobs.records.ended(self.name, work, outcome)
+            ended = self._jobs.records.ended(self.name, work, self._outcome(path))
             await self._settings.change([Change(subjects.DRAINING_DISK, name, None, version), ended])
+
+    def _outcome(self, path: str) -> Outcome:
+        if path in self._member.failed_disks():
+            return Outcome(FAILED, "the disk failed before it was empty; keep it until the cluster is healthy")
+        return Outcome(FAILED, "it is the last disk of its node") if path in self._member.disks() else Outcome(DONE)
 
     def _can_leave(self, path: str) -> bool:
         """It may have failed meanwhile, or all other disks may have."""

@@ -13,6 +13,7 @@ from typer import Argument, Option, Typer
 from sheepdog.client.management import Client, NodeState
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
+from sheepdog.model.jobs import FAILED
 from sheepdog.model.rates import parse_seconds
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
@@ -136,6 +137,9 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
         cancelled = any(one.name == nodes[0].name and disk.rstrip("/") in one.disks for one in cluster.capacity().nodes)
     if cancelled:
         fail("The drain was cancelled before it had finished; see 'dog node states'")
+    for job in cluster.list_jobs(finished=True) if disk is not None else ():
+        if job.id in ids and job.state == FAILED:
+            fail(f"The drain has failed: {job.reason}")
     return nodes
 
 

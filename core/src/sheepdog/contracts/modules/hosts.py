@@ -97,6 +97,9 @@ class Member(Protocol):
     def disks(self) -> Collection[str]:
         """The paths of the disks in use."""
 
+    def failed_disks(self) -> Collection[str]:
+        """The paths of the disks that were taken out because of an error."""
+
     async def drain_disk(self, path: str | None) -> None:
         """Recovery moves the shards of that disk to the others. ``None`` ends that."""
 

@@ -131,6 +131,9 @@ class NodeMember:
     def disks(self) -> Collection[str]:
         return () if self._backend.store is None else self._backend.store.weights()
 
+    def failed_disks(self) -> Collection[str]:
+        return self._backend.failed
+
     async def drain_disk(self, path: str | None) -> None:
         await self._backend.drain_disk(path)
 
