@@ -5,16 +5,28 @@ What others do to the object in between counts, however long the client takes: n
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
 import pytest
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
+from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.volume_io.device_lease import DeviceLease
+from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.model.inode import map_offset
+from sheepdog.model.inode import SHORT_INODE_BYTES, map_offset
+from sheepdog.model.vdi_state import LockType
 from sheepdog.testing.simulation import Simulation, simulate
-from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import Op
+from sheepdog.wire.header import Request, Response
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.payloads import VdiRequest, pack_names
 from sheepdog.wire.results import Result
+
+from .guests import Guest, make_disk
 
 MiB = 1 << 20
 BLOCK = 4096
@@ -108,5 +120,105 @@ def test_created_after_it_is_named() -> None:
         await classic.create(data_oid(vid, 0), b"c" * BLOCK)
 
         assert await classic.read(data_oid(vid, 0), 0, BLOCK) == b"c" * BLOCK
+
+    simulate(1, scenario)
+
+
+def test_map_write_that_waits_for_the_lease_during_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is refused, and leaves the snapshot as it was."""
+
+    async def scenario(simulation: Simulation) -> None:
+        dog, vid = await make_disk(simulation, 3, 1)
+        guest = await Guest.open(simulation.nodes[1])
+        await guest.write(0, b"g" * BLOCK)
+        monkeypatch.setattr(DeviceLease, "wanted", lambda _: None)  # as if it had map changes to finish
+
+        async def discard() -> None:
+            request = Request(Op.WRITE_OBJ, oid=inode_oid(vid), offset=map_offset(0), body=bytes(4))
+            assert (await simulation.client("classic").request(request)).result == Result.READONLY
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(discard)
+            await trio.sleep(1)
+            await dog.snapshot("disk", vid, MiB)
+
+        assert await dog.read(inode_oid(vid), map_offset(0), 4) == vid.to_bytes(4, "little")
+
+    simulate(1, scenario)
+
+
+class Target:
+    """An iSCSI target with a shared lock of ``disk``."""
+
+    def __init__(self, simulation: Simulation, node: int, vid: int) -> None:
+        self._client, self._vid = simulation.client(f"target{node}"), vid
+        self._client.gateway = node
+        self.named: set[int] = set()  # the objects of its cached map
+
+    async def _ask(self, opcode: int, **fields: Any) -> Response:
+        return await self._client.request(Request(opcode, flags=Flag.TGT, **fields))
+
+    async def lock(self) -> None:
+        variant = VdiRequest(lock_type=LockType.SHARED).pack()
+        await self._client.succeed(Request(Op.LOCK_VDI, variant=variant, body=pack_names(b"disk")))
+
+    async def refresh(self) -> None:
+        inode = (await self._ask(Op.READ_OBJ, oid=inode_oid(self._vid), data_length=SHORT_INODE_BYTES)).body
+        self.named = {index for index in range(2) if any(inode[map_offset(index) : map_offset(index + 1)])}
+
+    async def name(self, index: int) -> None:
+        entry = self._vid.to_bytes(4, "little")
+        assert not (
+            await self._ask(Op.WRITE_OBJ, oid=inode_oid(self._vid), offset=map_offset(index), body=entry)
+        ).result
+        self.named.add(index)
+
+    async def sees(self) -> set[int]:
+        if (await self._ask(Op.READ_OBJ, oid=inode_oid(self._vid), data_length=1)).result == Result.INODE_INVALIDATED:
+            await self.refresh()
+        return self.named
+
+
+@pytest.mark.parametrize("race", ["write during a refresh", "refresh during a write", "two writes"])
+def test_shared_lock_leaves_no_stale_map(race: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once a map write is acknowledged, every other target has it or is told to read the inode again."""
+
+    async def scenario(simulation: Simulation) -> None:
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20, flags=ClusterFlag.AUTO_VNODES | ClusterFlag.USE_LOCK)
+        vid = await simulation.client("dog").create_volume("disk", 2 * MiB)
+        one, two = targets = [Target(simulation, node, vid) for node in range(2)]
+        for target in targets:
+            await target.lock()
+        held: list[Callable[[], None]] = []
+        read = Gateway.submit_read
+
+        def hold_answer(gateway: Gateway, oid: int, offset: int, length: int, done: Any, **options: Any) -> None:
+            read(gateway, oid, offset, length, lambda *answer: held.append(partial(done, *answer)), **options)
+
+        async def overtake(owner: type, name: str, hold: object, slow: Any, fast: Any) -> None:
+            async with trio.open_nursery() as nursery:
+                with monkeypatch.context() as patch:
+                    patch.setattr(owner, name, hold)
+                    nursery.start_soon(slow)
+                    await simulation.until(lambda: bool(held), "the slow request")
+                await fast()
+                with simulation.nodes[0].sheep.batcher, simulation.nodes[1].sheep.batcher:
+                    held[0]()
+
+        if race == "write during a refresh":
+            await overtake(Gateway, "submit_read", hold_answer, two.refresh, partial(one.name, 0))
+        elif race == "refresh during a write":
+            change = ClassicMaps.change
+            hold = lambda *arguments: held.append(partial(change, *arguments))  # noqa: E731
+            await overtake(ClassicMaps, "change", hold, partial(one.name, 0), two.refresh)
+        else:
+            await two.refresh()
+            async with trio.open_nursery() as nursery:
+                for index, target in enumerate(targets):
+                    nursery.start_soon(target.name, index)
+
+        written = {0, 1} if race == "two writes" else {0}
+        assert [await target.sees() for target in targets] == [written, written]
 
     simulate(1, scenario)

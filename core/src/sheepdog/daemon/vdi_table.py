@@ -110,6 +110,10 @@ class VdiTable:
         """Whether data objects of this volume must not change any more, because it is a snapshot."""
         return vid in self.snapshots
 
+    def is_retiring(self, vid: int) -> bool:
+        """Whether the volume is becoming a snapshot, and its successor is not complete yet."""
+        return any(vid == retired for _, retired in self.half_done.values())
+
     def relatives(self, vid: int) -> Mapping[int, int]:
         """The volume and those related to it, each with its distance in the family tree. May run on any thread."""
         edition, known = self._relatives
@@ -248,7 +252,7 @@ class VdiTable:
         if not self._name(vid, header.name, header.snap_id):
             return
         # A snapshot that is being taken may still be undone.
-        if header.is_snapshot and all(vid != frozen for _, frozen in self.half_done.values()):
+        if header.is_snapshot and not self.is_retiring(vid):
             self.put(replace(self._states[vid], snapshot=True))
 
     def _name(self, vid: int, name: bytes, snap_id: int) -> bool:

@@ -126,7 +126,7 @@ async def test_a_map_write_waits_until_the_others_are_invalidated(seed):
             announced.append(vid)
             return one.control.locks.coherence(vid, validate=validate)
 
-        coherence = Coherence(one.state, announce, world.tasks.start_soon, nullcontext())
+        coherence = Coherence(one.state, announce, world.tasks.start_soon, nullcontext(), {})
         for each in sheep:
             assert await each.lock(b"test", SHARED) == 0
 
@@ -136,10 +136,10 @@ async def test_a_map_write_waits_until_the_others_are_invalidated(seed):
         for each in (two, three):
             await each.control.locks.coherence(TEST, validate=True)
         assert freshness(one) == [FRESH, FRESH, FRESH]
-        coherence.before_map_write(inode_oid(TEST), write)
+        coherence.invalidate_others(inode_oid(TEST), write)
         while freshness(one)[0] is not MODIFIED:
             await anyio.sleep(0.001)
-        coherence.before_map_write(inode_oid(TEST), write)
+        coherence.invalidate_others(inode_oid(TEST), write)
         await world.until(lambda: len(seen) == 2)
 
         assert seen == [[[MODIFIED, INVALID, INVALID]] * 2] * 2

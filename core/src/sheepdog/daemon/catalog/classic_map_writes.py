@@ -94,7 +94,7 @@ class ClassicMaps(MapLeaseListener):
 
     def change(self, oid: int, offset: int, data: Buffer, go_on: Callable[[Answer], None], answer: Answer) -> None:
         """``go_on(answer)`` writes ``data`` into the map of the inode ``oid``, when it is this sheep's turn."""
-        if any(retired == vid_of(oid) for _, retired in self._vdis().half_done.values()):
+        if self._vdis().is_retiring(vid_of(oid)):
             answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
             return
         vid = vid_of(oid)
@@ -161,7 +161,10 @@ class ClassicMaps(MapLeaseListener):
             self._ended(vid)
             answer(result, data)
 
-        go_on(done)
+        if not snapshot and self._vdis().readonly(vid):
+            done(Result.READONLY, None)  # the snapshot was taken while the write waited for the lease
+        else:
+            go_on(done)
 
     def _check(self, vid: int, torn: list[int], ended: Answer) -> None:
         """Of these entries, just written, those that name an object which is gone are holes again."""

@@ -2,6 +2,9 @@
 
 A sheep whose client changes the map first invalidates the other participants. Their clients that set the TGT flag are
 refused until they have read the short inode again. For all other volumes each check here is one comparison.
+
+A refresh and a map write can overlap. So a sheep announces a refresh before it reads, and a writer that is no longer
+the modifier after its write invalidates the others again. Either the read sees the write, or the reader is invalidated.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol, TypeAlias
 
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -23,6 +26,8 @@ from sheepdog.wire.opcodes import Op
 
 logger = logging.getLogger(__name__)
 
+Done: TypeAlias = Callable[[int, Any], None]  # result code; the bytes of a read
+
 
 class Announce(Protocol):
     """Tells all participants; ``control.locks.coherence``."""
@@ -33,7 +38,11 @@ class Announce(Protocol):
 class Coherence:
     """The gateway's side of shared locks."""
 
-    def __init__(self, state: SheepState, announce: Announce, spawn: Spawn, batcher: Batcher) -> None:
+    def __init__(
+        self, state: SheepState, announce: Announce, spawn: Spawn, batcher: Batcher, outdated: dict[int, object]
+    ) -> None:
+        """:param outdated: ``Locks.outdated``. Each value is new, so that a refresh ends only what it has begun."""
+        self._outdated = outdated
         self._state = state
         self._announce = announce
         self._spawn = spawn
@@ -58,20 +67,40 @@ class Coherence:
 
     def refuses(self, request: Request) -> bool:
         """A client with the TGT flag must read the inode again before this request."""
-        return self._participation(request.oid) is SharedState.INVALIDATED and not self.is_refresh(request)
+        return self._is_invalid(request.oid) and not self.is_refresh(request)
 
-    def refreshed(self, oid: int, then: Callable[[], None]) -> None:
-        """A client has read the short inode: this sheep is valid again, then ``then()``."""
-        if self._participation(oid) is SharedState.INVALIDATED:
-            self._spawn(self._tell, vid_of(oid), True, then)
-        else:
-            then()
+    def _is_invalid(self, oid: int) -> bool:
+        state = self._participation(oid)
+        return state is SharedState.INVALIDATED or (state is not None and vid_of(oid) in self._outdated)
 
-    def before_map_write(self, oid: int, then: Callable[[], None]) -> None:
+    def refresh(self, oid: int, read: Callable[[Done], None], done: Done) -> None:
+        """``read(done)`` gets the short inode for a client. After its success, this sheep is valid again."""
+        if not self._is_invalid(oid):
+            read(done)
+            return
+        vid = vid_of(oid)
+        mark = self._outdated[vid] = object()
+
+        def was_read(result: int, data: Any) -> None:  # Any: as in Done
+            if not result and self._outdated.get(vid) is mark:
+                del self._outdated[vid]
+            done(result, data)
+
+        self._spawn(self._tell, vid, True, partial(read, was_read))
+
+    def map_write(self, oid: int, write: Callable[[Done], None], done: Done) -> None:
+        """``write(done)`` changes the map. The other participants are invalidated before it, and when it has ended."""
+
+        def written(result: int, data: Any) -> None:  # Any: as in Done
+            self.invalidate_others(oid, partial(done, result, data))
+
+        self.invalidate_others(oid, partial(write, written))
+
+    def invalidate_others(self, oid: int, then: Callable[[], None]) -> None:
         """The other participants are invalidated, unless we are the present modifier; then ``then()``."""
         state, vid = self._participation(oid), vid_of(oid)
         if vid in self._waiting:  # this sheep may be the modifier already, but not every member knows that yet
-            self._waiting[vid].append(partial(self.before_map_write, oid, then))
+            self._waiting[vid].append(partial(self.invalidate_others, oid, then))
         elif state is None or state is SharedState.MODIFIED:
             then()
         else:

@@ -27,7 +27,7 @@ from sheepdog.errors import ClusterError, InvalidParameters, ProtocolError, VdiL
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import NodeId
-from sheepdog.model.vdi_state import LockType, VdiState
+from sheepdog.model.vdi_state import LockType, SharedState, VdiState
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import CheckpointRequest, CoherenceRequest, VdiRequest, unpack_names
 from sheepdog.wire.results import Result
@@ -48,6 +48,8 @@ class Locks:
         self._vdis = vdis
         self._membership = membership
         self._spawn = spawn
+        self.outdated: dict[int, object] = {}
+        """Shared volumes whose inode our clients must read again, whatever the table says (``inode_coherence``)."""
         self._given_up: set[int] = set()  # normal locks that no local client needs, and that could not be released
         membership.extra("abandoned", self._export, self._restore)
         membership.on_returned(self._returned)
@@ -175,6 +177,8 @@ class Locks:
         known = self._known(fields)
         kind = _lock_type(messages.integer(fields, "type"))
         self._state.vdis.put(known.lock(sender, kind))
+        if sender == self._state.me.id:
+            self.outdated.pop(known.vid, None)
         logger.info("vid=%x is locked by node=%s (%s)", known.vid, sender.text, kind.name.lower())
 
     async def _apply_released(self, fields: Fields, sender: NodeId) -> None:
@@ -199,6 +203,8 @@ class Locks:
     async def _apply_coherence(self, fields: Fields, sender: NodeId) -> None:
         known = self._known(fields)
         validate = messages.integer(fields, "validate")
+        if not validate and sender == self._state.me.id and known.participant(sender) is SharedState.INVALIDATED:
+            self.outdated[known.vid] = object()  # becoming the modifier does not bring us the changes of others
         self._state.vdis.put(known.validate(sender) if validate else known.invalidate_others(sender))
 
     # ---- membership
