@@ -3,10 +3,12 @@
 import pytest
 import trio
 
+from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
 from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.errors import SheepdogError
+from sheepdog.model.ids import inode_oid
 from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
@@ -110,5 +112,40 @@ def test_write_behind_a_fence(monkeypatch):
         await second.write(0, NEW)
 
         assert await dropped(outcome) and await second.read(0) == NEW
+
+    simulate(1, scenario)
+
+
+def test_map_write_that_outlives_its_connection(monkeypatch):
+    """It reaches the map while a snapshot is made. The volume keeps its objects when the snapshots are deleted."""
+
+    async def scenario(simulation):
+        dog, _ = await make_disk(simulation, 3, 2)
+        manager, sheep = api(simulation, 0), [node.sheep for node in simulation.nodes]
+        guest = await Guest.open(simulation.nodes[0])
+        await guest.write(0, OLD)
+        await guest.write(MiB, NEW)
+        await guest.volume.aclose()
+        await manager.take_snapshot("disk", "first")
+        inode = inode_oid(vid := await dog.find_volume("disk"))
+        primary = next(one for one in sheep if one.gateway.placer.placement(inode).here)
+        guest = await Guest.open(next(node for node in simulation.nodes if node.sheep is not primary))
+        held = []
+
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as patch:
+                patch.setattr(References, "_write_map", lambda *arguments: held.append(arguments))
+                nursery.start_soon(guest.trim, 0, MiB)
+                await simulation.until(lambda: held, "the map write")
+            nursery.start_soon(dog.snapshot, "disk", vid, 2 * MiB)
+            await simulation.until(lambda: guest.sheep.state.vdis.half_done, "the snapshot to begin")
+            guest.sheep.gateway.peers.link(primary.state.me.id).abort()
+            await trio.sleep(2)
+            with primary.batcher:
+                References._write_map(*held[0])
+        for number in (1, 2):
+            await manager.wait(await manager.delete_snapshot(("disk", number)))
+
+        assert await guest.read(MiB) == NEW
 
     simulate(1, scenario)

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
@@ -171,6 +172,24 @@ def test_all_replicas_lose_power(back):
             await disk.guest.flush()
         assert failure.value.result == Result.EIO
         await disk.guest.flush()
+
+    run(scenario, copies=2)
+
+
+@pytest.mark.parametrize("leave", ["abandon", "stop_waiting"])
+def test_a_loss_outlasts_a_flush_whose_client_has_gone(leave):
+    """The client reconnects and repeats the flush, which fails too."""
+
+    async def scenario(disk):
+        volume, again = disk.guest.volume, await Guest.open(disk.simulation.nodes[-2])
+        await disk.write(1)
+        await disk.cut_power(*disk.replicas(0))
+
+        with pytest.raises(SheepdogError):
+            await completed(lambda done: (volume.flush(done), getattr(volume, leave)()))
+        with pytest.raises(SheepdogError):
+            await again.flush()
+        await again.flush()
 
     run(scenario, copies=2)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from itertools import permutations
 from types import SimpleNamespace
 
@@ -18,10 +19,10 @@ from sheepdog.daemon.requests import connection
 from sheepdog.daemon.requests.client import Client
 from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.model.ids import data_oid, inode_oid, ledger_oid
+from sheepdog.model.ids import data_oid, inode_oid, ledger_oid, vid_of
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.ring import Ring
-from sheepdog.wire.extensions import FORWARD_DECREF, FORWARD_REMOVE
+from sheepdog.wire.extensions import FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
@@ -430,3 +431,29 @@ async def test_corrupt_copies_beside_holders_that_do_not_answer(make_store, refu
         intercept(good, Op.READ_PEER, refuse_some)
         with anyio.fail_after(10):
             assert await reader.objects.read(OID, 0, 5) == b"right"
+
+
+async def test_drain_waits_for_the_changes_before_it(make_store):
+    """A later write of the same object that ends first, as one that a snapshot refuses does, does not end the drain."""
+    async with planes(2, make_store, sheepdog_transport) as sheep:
+        primary = primary_of(sheep, OID)
+        gateway = next(plane for plane in sheep if plane is not primary)
+        await gateway.objects.create(OID, 0, b"old")
+        held, seen = [], []
+        intercept(primary, FORWARD_WRITE, lambda original, *request: held.append(partial(original, *request)))
+
+        async def drain():
+            await gateway.gateway.drain(vid_of(OID))
+            seen.append(content(primary, OID, 3))
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(gateway.objects.write, OID, 0, b"new")
+            await wait_for(lambda: held)
+            tasks.start_soon(drain)
+            await wait_for(lambda: gateway.gateway.drains)
+            await gateway.objects.write(OID, 8, b"later")
+            await gateway.objects.read(OID, 0, 1)
+            with primary.batcher:
+                held[0]()
+
+        assert seen == [b"new"]

@@ -172,7 +172,7 @@ class FakeCluster:
 
         self._do("discard", oid, action, done)
 
-    def submit_flush(self, vid, done):
+    def submit_flush(self, vid, done, client=None):
         def action():
             self.syncs += 1
             return 0, None

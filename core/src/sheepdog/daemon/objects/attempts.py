@@ -135,3 +135,22 @@ class Operation:
         else:
             self.due = now + retries.pause_s
             parked.add(self)
+
+
+class Repeated(Operation):
+    """Repeats ``attempt(done)`` while this sheep serves, until it has a final result."""
+
+    oid = 0
+
+    def __init__(self, parked: Parked, attempt: Callable[[Callable[[int], None]], None], done: Done) -> None:
+        self.parked = parked
+        self.done = done
+        self._attempt = attempt
+
+    def start(self) -> None:
+        state = self.parked.state
+        epoch = state.epoch
+        if state.serving:
+            self._attempt(lambda result: self.ended(epoch, result, None))
+        else:
+            self.parked.add(self)

@@ -74,8 +74,6 @@ class ClientRequests:
             stats.gateway.active -= 1
             if result:
                 connection.reply(request, result)
-            elif length == SHORT_INODE_BYTES and coherence is not None and coherence.is_refresh(request):
-                coherence.refreshed(request.oid, lambda: connection.reply(request, 0, b"", data))
             else:
                 connection.reply(request, 0, b"", data)
 
@@ -84,7 +82,13 @@ class ClientRequests:
             if stats.loads is None
             else stats.loads.timed(loads.READ, request.oid >> VID_SHIFT & VID_MASK, length, done)
         )
-        self._gateway.submit_read(request.oid, request.offset, length, answer, copies=request.copies, to_send=True)
+        read = partial(
+            self._gateway.submit_read, request.oid, request.offset, length, copies=request.copies, to_send=True
+        )
+        if length == SHORT_INODE_BYTES and coherence is not None and coherence.is_refresh(request):
+            coherence.refresh(request.oid, read, answer)
+        else:
+            read(answer)
 
     def _write_obj(self, connection: ClientConnection, request: Request) -> None:
         self._stats.gateway.began(request)
@@ -127,7 +131,7 @@ class ClientRequests:
         if self._maps is not None:
             write = partial(self._maps.change, request.oid, request.offset, request.body, write)
         if self._coherence is not None:
-            self._coherence.before_map_write(request.oid, partial(write, answer))
+            self._coherence.map_write(request.oid, write, answer)
         else:
             write(answer)
 
@@ -147,7 +151,7 @@ class ClientRequests:
         vid = vid_of(request.oid)
         if self._gateway.flushes.concerns(vid):
             self._stats.gateway_flushes += 1
-            self._gateway.submit_flush(vid, lambda result, _: connection.reply(request, result))
+            self._gateway.submit_flush(vid, lambda result, _: connection.reply(request, result), connection)
         else:
             connection.reply(request, Result.INVALID_PARMS)  # tells the client that there is no cache
 

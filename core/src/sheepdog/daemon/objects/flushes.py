@@ -13,7 +13,8 @@ replicas and the view of each cached write until a later round has confirmed it:
 * If the cluster stopped instead, it resumes with the replicas as they are, and any one of them may win the resync. A
   single crashed replica then puts the write in doubt.
 
-The next flush of the volume through this sheep reports a write that cannot be confirmed, once, as EIO.
+The next flush of the volume through this sheep reports a write that cannot be confirmed, once, as EIO. A flush whose
+client has gone meanwhile does not count, because the client repeats it.
 """
 
 from __future__ import annotations
@@ -24,16 +25,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from sheepdog.daemon.objects.attempts import Done, Operation, Parked
+from sheepdog.daemon.objects.attempts import Done, Parked, Repeated
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, as_of, collect
 from sheepdog.daemon.state import OK
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Response
-from sheepdog.wire.peer_messages import CacheFlush, Resync
+from sheepdog.wire.peer_messages import CacheFlush
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -51,6 +53,7 @@ class View:
     complete: bool  # no member is of a release without write-back volumes
 
 
+_Waiting: TypeAlias = list[tuple[bytes | None, Client | None, Done]]  # with the volume to report losses of
 _Writes: TypeAlias = dict[tuple[int, View], tuple[NodeId, ...]]  # (oid, view of the write) -> its replica nodes
 
 
@@ -72,8 +75,8 @@ class Flushes:
         self._unreachable: _Writes = {}  # no intact replica is present, but one may return
         self._lost: set[int] = set()  # vids
         self._unconfirmed: set[int] = set()  # the vids in all of these
-        self._waiting: list[tuple[bytes | None, Done]] = []  # for the next round, with the volume to report losses of
-        self._round: _Round | None = None
+        self._waiting: _Waiting = []  # for the next round
+        self._round: Repeated | None = None
         self._due = 0.0
         self._state.observe(self._state_changed)
 
@@ -108,13 +111,13 @@ class Flushes:
             return not self._state.has_served  # a sheep that has just started does not know the volumes yet
         return name in self._state.flushed_volumes or any(self._name(other) == name for other in self._unconfirmed)
 
-    def flush(self, vid: int, done: Done, *, report: bool = True) -> None:
+    def flush(self, vid: int, done: Done, *, report: bool = True, client: Client | None = None) -> None:
         """Calls ``done(result, None)`` when all writes to the volume that any sheep has acknowledged are durable.
 
         :param report: fail with EIO if writes through this sheep were lost. Otherwise a later flush does.
         """
         if self.concerns(vid):
-            self._waiting.append((self._name(vid) if report else None, done))
+            self._waiting.append((self._name(vid) if report else None, client, done))
             self._start_round()
         else:
             done(0, None)
@@ -137,7 +140,7 @@ class Flushes:
         if self._round is None:
             waiting, self._waiting = self._waiting, []
             self._checking, self._written, self._unreachable = self._unreachable | self._written, {}, {}
-            self._round = _Round(self._parked, self._ask_all, partial(self._round_ended, waiting))
+            self._round = Repeated(self._parked, self._ask_all, partial(self._round_ended, waiting))
             self._round.start()
 
     def _ask_all(self, done: Callable[[int], None]) -> None:
@@ -203,51 +206,26 @@ class Flushes:
         self._checking = moved
         one = collect(len(moved), done)
         for oid, _ in moved:
-            self._resync(oid, lambda result: one(result if result in RETRYABLE else 0))
+            self._primary.resync(oid, self._placer, lambda result: one(result if result in RETRYABLE else 0))
 
-    def _resync(self, oid: int, done: Callable[[int], None]) -> None:
-        link = self._placer.placement(oid).primary_link
-        if link is None:
-            self._primary.settle(oid, done)
-        else:
-            link.request(Resync(oid, False), self._state.epoch, lambda response: done(response.result), patient=True)
-
-    def _round_ended(self, waiting: list[tuple[bytes | None, Done]], result: int, _: object) -> None:
+    def _round_ended(self, waiting: _Waiting, result: int, data: object) -> None:
         self._written |= self._checking
         self._round, self._checking, self._view_wanted = None, {}, False
         self._due = self._parked.now + CONFIRM_S
-        failed = set() if result else self._take_losses({name for name, _ in waiting if name is not None})
+        failed = set() if result else self._take_losses(waiting)
         self._unconfirmed = self._lost | {vid_of(oid) for oid, _ in (*self._written, *self._unreachable)}
-        for name, done in waiting:
+        for name, _, done in waiting:
             done(Result.EIO if name in failed else result, None)
         if self._waiting:
             self._start_round()
 
-    def _take_losses(self, names: set[bytes]) -> set[bytes | None]:
-        """Those of the volumes that have unconfirmed writes. These writes are forgotten."""
-        vids = sorted(self._lost | {vid_of(oid) for oid, _ in self._unreachable})
-        reported = {vid for vid in vids if self._name(vid) in names}
+    def _take_losses(self, waiting: _Waiting) -> set[bytes | None]:
+        """The volumes that have unconfirmed writes. These writes are forgotten if a client is there to hear of them."""
+        vids = self._lost | {vid_of(oid) for oid, _ in self._unreachable}
+        heard = {name for name, client, _ in waiting if name and (client is None or (client.open and client.patient))}
+        reported = {vid for vid in vids if self._name(vid) in heard}
         for vid in sorted(reported):
             logger.error("vid=%x: a flush fails, because the nodes that had cached its writes crashed or left", vid)
         self._lost -= reported
         self._unreachable = {key: nodes for key, nodes in self._unreachable.items() if vid_of(key[0]) not in reported}
-        return {self._name(vid) for vid in reported}
-
-
-class _Round(Operation):
-    """Repeats its attempt until all members of one epoch have answered."""
-
-    oid = 0
-
-    def __init__(self, parked: Parked, attempt: Callable[[Callable[[int], None]], None], done: Done) -> None:
-        self.parked = parked
-        self.done = done
-        self._attempt = attempt
-
-    def start(self) -> None:
-        state = self.parked.state
-        epoch = state.epoch
-        if state.serving:
-            self._attempt(lambda result: self.ended(epoch, result, None))
-        else:
-            self.parked.add(self)
+        return {self._name(vid) for vid in vids} - {None}

@@ -16,7 +16,7 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.objects.attempts import Done, Operation, Parked
+from sheepdog.daemon.objects.attempts import Done, Operation, Parked, Repeated
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.direct_creations import DirectCreations
 from sheepdog.daemon.objects.flushes import Flushes, View
@@ -35,7 +35,7 @@ from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.ids import ATTRIBUTE_BIT, INODE_BIT, LEDGER_BIT, vid_of
+from sheepdog.model.ids import ATTRIBUTE_BIT, INODE_BIT, LEDGER_BIT, inode_oid, vid_of
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
@@ -77,6 +77,7 @@ class Gateway:
         self._direct = DirectCreations(state, primary, peers, clock)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
+        self.unanswered: set[int] = set()  # inodes with a change that was given up, and that its primary may still make
         self._batcher = batcher
         self._batch: list[_Submitted] = []
         self._starting = False
@@ -198,9 +199,9 @@ class Gateway:
         """A reference to the ledger's data object is dropped, once. EIO: it is unknown whether it was."""
         _Decref(self, ledger, generation, count, lambda result, _: done(result)).start()
 
-    def submit_flush(self, vid: int, done: Done) -> None:
+    def submit_flush(self, vid: int, done: Done, client: Client | None = None) -> None:
         """All acknowledged writes to the volume are on stable storage (except under ``-n``). EIO: some may be lost."""
-        self.flushes.flush(vid, done)
+        self.flushes.flush(vid, done, client=client)
 
     def attempt(self, change: _Submitted) -> None:
         """The change joins the batch."""
@@ -210,6 +211,8 @@ class Gateway:
                 return
             in_flight, oid = self.in_flight, change.oid
             in_flight[oid] = in_flight[oid] + 1 if oid in in_flight else 1
+            if self.drains:
+                change.earlier_drains = tuple(self.drains)
         trace = self.peers.trace
         if trace is not None and self._batch:  # a traced change is a batch of its own, so that its hops are its own
             self.peers.trace = None
@@ -320,12 +323,20 @@ class Gateway:
 
     async def drain(self, vid: int) -> None:
         """Every change of the volume's objects that is in flight through this gateway now has ended."""
-        oids = {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}
-        if not oids:
-            return
-        drain = _Drain(oids)
-        self.drains.append(drain)
-        await drain.event.wait()
+        if oids := {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}:
+            drain = _Drain(oids)
+            self.drains.append(drain)
+            await drain.event.wait()
+        if (inode := inode_oid(vid)) in self.unanswered:
+            # A new connection ends the old one at the primary, and the resync waits for what has arrived over that.
+            await result_of(self._batcher, partial(self._resync, inode))
+
+    def _resync(self, oid: int, done: Callable[[int], None]) -> None:
+        def ended(result: int, _: object) -> None:
+            self.unanswered.discard(oid)
+            done(result)
+
+        Repeated(self.parked, partial(self.primary.resync, oid, self.placer), ended).start()
 
     async def fence(self, vid: int) -> None:
         """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
@@ -378,6 +389,7 @@ class _Submitted(Operation):
     cacheable = cached = False  # the client allows it; the present attempt does it
     view: View | None = None  # under which the present attempt is cached
     condition: Callable[[], bool] | None = None  # for another attempt
+    earlier_drains: tuple[_Drain, ...] = ()  # these began before the change, and do not count it
 
     def __init__(
         self,
@@ -460,9 +472,12 @@ class _Submitted(Operation):
         gateway, oid = self.gateway, self.oid
         if (count := gateway.in_flight.pop(oid)) > 1:
             gateway.in_flight[oid] = count - 1
+        if result == Result.NETWORK_ERROR and oid & INODE_BIT:
+            gateway.unanswered.add(oid)
         if gateway.drains:
             for drain in gateway.drains:
-                drain.ended(oid)
+                if drain not in self.earlier_drains:
+                    drain.ended(oid)
             gateway.drains = [drain for drain in gateway.drains if drain.left]
         Operation.finish(self, result, data)
 

@@ -19,7 +19,7 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.former_replicas import FormerReplicas
 from sheepdog.daemon.objects.missing import Recovery
-from sheepdog.daemon.objects.placement import Placement
+from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.queues import Done, ObjectQueues
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import Answer, PeerLink, PeerPool
@@ -32,7 +32,15 @@ from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.peer_messages import LowWater, Message, ReplicaDiscard, ReplicaWrite, ShardChange, ShardRemoval
+from sheepdog.wire.peer_messages import (
+    LowWater,
+    Message,
+    ReplicaDiscard,
+    ReplicaWrite,
+    Resync,
+    ShardChange,
+    ShardRemoval,
+)
 from sheepdog.wire.results import Result
 
 BATCH_MAX = 8  # writes; the other nodes work on one batch while the next is made here
@@ -298,6 +306,14 @@ class Primary:
             done(Result.OLD_NODE_VER)
         else:
             self.queues.enter(oid, partial(mender.settle, oid), done)
+
+    def resync(self, oid: int, placer: Placer, done: Done) -> None:
+        """As ``settle``, at whichever sheep is the primary of the object."""
+        link = placer.placement(oid).primary_link
+        if link is None:
+            self.settle(oid, done)
+        else:
+            link.request(Resync(oid, False), self._state.epoch, lambda response: done(response.result), patient=True)
 
     def tick(self) -> None:
         """Sends the low-water mark to the nodes that no later change has told it, and asks those that may be behind."""

@@ -81,7 +81,7 @@ class ObjectIO(Protocol):
         NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
         """
 
-    def submit_flush(self, vid: int, done: ResultDone) -> None:
+    def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
         """Every acknowledged write to the volume is on stable storage at all replicas."""
 
 

@@ -431,7 +431,7 @@ class OpenVolume:
         if self._closed:
             done(_closed(), None)
         else:
-            self._device.flush(done)
+            self._device.flush(done, self._client)
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         """:raises InvalidParameters: the range is not inside the volume."""
