@@ -279,3 +279,25 @@ def test_a_shielded_call_ends_with_its_sheep(call):
             await simulation.kill(0)
 
     simulate(1, scenario)
+
+
+@pytest.mark.parametrize("length", [BLOCK, MiB], ids=["block", "object"])
+def test_zeros_through_a_sheep_that_is_cut_off(length):
+    """Its map still shows a hole where the guest has written through another sheep. It writes the zeros anyway."""
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 1)
+        away = await Guest.open(simulation.nodes[2])
+        simulation.isolate(2)
+        await simulation.until(lambda: len(simulation.nodes[0].sheep.state.members) == 2, "the others to go on")
+        other = await Guest.open(simulation.nodes[0])
+        await other.write(0, b"o" * BLOCK)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(away.zero, 0, length)
+            await trio.sleep(1)
+            simulation.heal()
+
+        assert await other.read(0) == ZEROS
+
+    simulate(1, scenario)

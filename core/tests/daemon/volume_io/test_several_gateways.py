@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 import anyio
+import anyio.lowlevel
 import pytest
 
 from sheepdog.contracts.services import completed
@@ -369,3 +370,52 @@ async def test_reload_that_is_older_than_a_failed_change(make_gateways, monkeypa
     await write(volume, 0, b"new")
 
     assert cluster.content("vm")[:3] == b"new"
+
+
+async def test_zeros_that_wait_for_an_older_reload(make_gateways, monkeypatch):
+    """After a snapshot, one gateway allocates an object while the other still loads its map, which shows a hole."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 8 * MiB)
+    source, target = await here.open("vm"), await there.open("vm")
+    await cluster.snapshot_vdi("vm", "s")
+    await write(source, 4 * MiB, b"thawed")
+    await anyio.wait_all_tasks_blocked()
+    submit_read, held = cluster.submit_read, []
+
+    def hold_map(oid, offset, length, done):
+        submit_read(oid, offset, length, (lambda *answer: held.append(partial(done, *answer))) if offset else done)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "submit_read", hold_map)
+        there.retiring(cluster.working("vm"))
+        while not held:
+            await anyio.lowlevel.checkpoint()
+    await write(source, 0, b"old")
+
+    await completed(lambda done: (target.write_zeroes(0, 4 * MiB, True, done), held[0]()))
+
+    assert cluster.content("vm")[:3] == bytes(3)
+
+
+async def test_write_beside_the_discard_that_empties_a_shared_object(make_gateways, monkeypatch):
+    """A snapshot makes the discard wait before it frees the object. What is written elsewhere in it meanwhile stays."""
+    cluster, (here,) = make_gateways(1)
+    cluster.create_vdi("vm", 8 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"old")
+    await cluster.snapshot_vdi("vm", "first")
+    assert await read(volume, 0, 3) == b"old"
+    held = []
+
+    async with anyio.create_task_group() as tasks:
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster, "submit_write", lambda oid, offset, data, done, **_: held.append(done))
+            tasks.start_soon(completed, partial(volume.discard, 0, BLOCK))
+            while not held:
+                await anyio.lowlevel.checkpoint()
+        tasks.start_soon(write, volume, MiB, b"new")
+        await anyio.wait_all_tasks_blocked()
+        await cluster.snapshot_vdi("vm", "second")
+        held[0](Result.NETWORK_ERROR, None)
+
+    assert await read(volume, MiB, 3) == b"new"

@@ -21,6 +21,7 @@ from sheepdog.daemon.volume_io.object_requests import (
     PAUSE,
     ZEROS,
     Device,
+    ExactWindow,
     Free,
     Part,
     Read,
@@ -83,13 +84,10 @@ class BlockDevice(Device):
     def discard(self, offset: int, length: int, done: Done, client: Client) -> None:
         if self._inside(offset, length, done):
             first, last = self._whole(offset, length)
-            window = Window(
+            kind = ExactWindow if first < last else Window
+            kind(
                 self, lambda: self._discard_parts(offset, offset + length, first, last), FREE_PARTS_MAX, done, client
-            )
-            if first < last:
-                window.start_exact()
-            else:
-                window.start()
+            ).start()
 
     def _discard_parts(
         self, offset: int, end: int, first: int, last: int
@@ -108,9 +106,9 @@ class BlockDevice(Device):
     def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done, client: Client) -> None:
         if self._inside(offset, length, done):
             first, last = self._whole(offset, length) if may_free else (0, 0)
-            Window(
+            ExactWindow(
                 self, lambda: self._zero_parts(offset, length, first, last, may_free), ZERO_PARTS_MAX, done, client
-            ).start_exact()
+            ).start()
 
     def _zero_parts(
         self, offset: int, length: int, first: int, last: int, may_free: bool
@@ -153,13 +151,13 @@ class BlockDevice(Device):
         coming = [index for index in self.changing if first <= index < last]
         return sorted({*known, *coming}) if coming else known
 
-    def flush(self, done: Done) -> None:
+    def flush(self, done: Done, client: Client | None = None) -> None:
         if self.ended is not None:
             self.refuse("flush", self.ended, done)
         elif self.snapshot:
             done(None, None)
         else:
-            self.io.submit_flush(self.vid, lambda result, _: done(error_of(result), None))
+            self.io.submit_flush(self.vid, lambda result, _: done(error_of(result), None), client)
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
         """Whether there is something to do; else ``done`` was called."""

@@ -124,7 +124,7 @@ class Discard(PunchHole):
         if rest is None:
             self.done(None, None)
         elif rest[0] == rest[1]:
-            self.start_part(Free, index, 0, b"", self.done)
+            self.start_part(_FreeEmptied, index, 0, b"", self.done)
         else:
             start = max(rest[0], rest[1] - min(SCAN_BYTES << 2 * self._reads, SCAN_BYTES_MAX))
             self._reads += 1
@@ -140,6 +140,23 @@ class Discard(PunchHole):
             self.index, state, start + left, start + len(data), data_at=start + left - 1 if left else -1
         )
         self._scan()
+
+
+class _FreeEmptied(Free):
+    """Frees a shared object of which everything is recorded as discarded, unless that has changed during a wait.
+
+    The guest's request covers only a part of the object, so the guest may write to the rest meanwhile.
+    """
+
+    __slots__ = ()
+
+    def start(self) -> None:
+        device, index = self.device, self.index
+        rest = device.shared_discards.rest(index, (device.vid, device.owners[index]), device.bytes_of(index))
+        if rest is not None and rest[0] == rest[1]:
+            super().start()
+        else:
+            self.done(None, None)
 
 
 class _ReplayedDiscard(PunchHole):

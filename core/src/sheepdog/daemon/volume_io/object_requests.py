@@ -99,6 +99,20 @@ class Waiting:
         part.arrived = self.arrived
         part.resume()
 
+    def awaits_map(self) -> bool:
+        """Whether the request has begun to wait, because a hole in the map in memory may be none in the inode.
+
+        A sheep that is cut off loses the map lease before it hears of that.
+        """
+        device = self.device
+        if not device.exact:
+            device.lease.wait(self)
+        elif not device.serving():
+            device.reloads.wait(self)
+        else:
+            return False
+        return True
+
     def fail(self, error: Exception) -> None:
         """The client gets the error."""
         self.device.log_failure(str(self), error)
@@ -398,10 +412,10 @@ class Zero(Write):
 
     def start(self) -> None:
         device = self.device
-        if device.exact and not device.owners[self.index] and self.index not in device.busy:
-            self._hole()
-        else:
+        if device.owners[self.index] or self.index in device.busy:
             super().start()
+        elif not self.awaits_map():
+            self._hole()
 
     def _hole(self) -> None:
         self.done(None, None)
@@ -433,8 +447,7 @@ class Free(Part):
         if index in device.busy:
             device.busy[index].append(self)
             return
-        if not device.exact:
-            device.lease.wait(self)
+        if self.awaits_map():
             return
         self.generation, self.vid = device.generation, device.vid
         self.owner = device.owners[index]
@@ -525,13 +538,6 @@ class Window(Waiting):
         self._parts = self._make()
         self._pump()
 
-    def start_exact(self) -> None:
-        """As ``start``, for what must know the whole map before it begins."""
-        if self.device.exact:
-            self.start()
-        else:
-            self.device.lease.wait(self)
-
     def _pump(self) -> None:
         self._pumping = True  # a part that ends at once must not recurse
         left = STEP_PARTS
@@ -560,3 +566,13 @@ class Window(Waiting):
         self._inflight -= 1
         if not self._pumping:
             self._pump()
+
+
+class ExactWindow(Window):
+    """A request that skips holes, and so must know the whole map before it begins."""
+
+    __slots__ = ()
+
+    def start(self) -> None:
+        if not self.awaits_map():
+            super().start()
