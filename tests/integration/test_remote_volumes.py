@@ -56,6 +56,23 @@ def test_one_disk(cluster):
     second.close()
 
 
+def test_keeps_its_volume_through_a_rename(cluster):
+    """A new connection leads to the volume that was opened, also when another one has taken its name."""
+    volumes = ClusterVolumes(cluster.address(), user="a test")
+    volumes.create("live", 4 * MiB)
+    with volumes.open("live") as disk:
+        disk.write(0, b"old")
+        cluster.dog("vdi", "rename", "live", "former")
+        volumes.create("live", 4 * MiB)
+        volumes.address = cluster.address(1)
+
+        disk.write(3, b" and more")
+
+        with volumes.open("former") as former, volumes.open("live") as other:
+            assert (bytes(former.read(0, 12)), bytes(other.read(0, 12))) == (b"old and more", bytes(12))
+    volumes.close()
+
+
 @pytest.mark.slow
 def test_its_sheep_dies(start_cluster):
     """Requests of all threads go on through the next sheep, and nothing that was answered is lost."""

@@ -261,7 +261,7 @@ class OpenVolume(RemoteVolume):
         self._how = how
         self._idle: list[_Link] = []
         self._closed = False
-        self.size_bytes = self.object_bytes = 0
+        self._vid = self.size_bytes = self.object_bytes = 0
         self.refresh()
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
@@ -305,7 +305,7 @@ class OpenVolume(RemoteVolume):
             link.connection.close()
 
     def _told(self, response: Response) -> int:
-        number, _, self.size_bytes, shift = OPENED.unpack_from(response.header, 20)
+        number, self._vid, self.size_bytes, shift = OPENED.unpack_from(response.header, 20)
         self.object_bytes = 1 << shift
         return int(number)
 
@@ -351,8 +351,9 @@ class OpenVolume(RemoteVolume):
         turn, connection = self._gateways.connect()
         try:
             response = connection.request(
-                OPEN_VOLUME, ec_index=Action.OPEN, oid=self._snap_id, copies=self._how, body=self._names
-            )
+                OPEN_VOLUME, ec_index=Action.OPEN, oid=self._snap_id, cow_oid=self._vid, copies=self._how,
+                body=self._names,
+            )  # fmt: skip
         except (TransportError, ProtocolError):
             connection.close()
             self._gateways.leave(turn)

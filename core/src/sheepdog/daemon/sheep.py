@@ -245,7 +245,7 @@ class Sheep:
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
         ClientRequests(
             self.dispatcher, self.gateway, self.stats, self.batcher,
-            Coherence(self.state, self.control.locks.coherence, self.spawn, self.batcher),
+            Coherence(self.state, self.control.locks.coherence, self.spawn, self.batcher, self.control.locks.outdated),
             self.control.header_writes,
             ClassicMaps(
                 self.control.vdis.map_leases, self.gateway, lambda: self.state.vdis, self.spawn, self.batcher, clock
@@ -276,7 +276,9 @@ class Sheep:
         self.control.attachments.on_revoked.append(self.host_paths.revoked)
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control.volumes)
         self.control.volumes.follow(self.volumes)
-        remote = RemoteOpens(self.decrypted_volumes, self.volumes, self.spawn, self.batcher)
+        remote = RemoteOpens(
+            self.decrypted_volumes, self.volumes, self.control.volumes, self.state, self.spawn, self.batcher
+        )
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)

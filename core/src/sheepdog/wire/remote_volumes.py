@@ -9,7 +9,9 @@ action  more fields                        answer
 OPEN    body: name, tag and who opens it,  variant: OPENED. The volume is open until CLOSE, or the end of the
         256 bytes each; ``oid``: the id    connection
         of a snapshot or 0; ``copies``:
-        READ_ONLY, AS_STORED, or both
+        READ_ONLY, AS_STORED, or both;
+        ``cow_oid``: 0, or the vid of an
+        earlier OPEN, which beats the name
 READ    offset; room for the data          the data
 WRITE   offset, body
 ZERO    offset, length; ``copies``: 1 if

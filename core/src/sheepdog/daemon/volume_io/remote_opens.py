@@ -7,17 +7,21 @@ sheep, so the requests that have not started here are dropped.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from sheepdog.contracts.services import Buffer, Done, Volume, Volumes
 from sheepdog.contracts.transport import Channel
+from sheepdog.daemon.catalog.interface import VdiControl
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.unexpected import failure_result
-from sheepdog.errors import InvalidParameters, KeyMissing, SheepdogError
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters, KeyMissing, SheepdogError, VdiNotFound
 from sheepdog.model.inode import MAP_ENTRIES
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.header import Request
 from sheepdog.wire.remote_volumes import AS_STORED, DATA_BYTES_MAX, EXTENT, FIELD_BYTES, OPENED, READ_ONLY, Action
 from sheepdog.wire.results import Result
@@ -31,8 +35,12 @@ OPEN_MAX = 1024  # volumes that one connection has open
 class RemoteOpens:
     """Answers OPEN_VOLUME."""
 
-    def __init__(self, volumes: Volumes, stored: Volumes, spawn: Spawn, batcher: Batcher) -> None:
+    def __init__(
+        self, volumes: Volumes, stored: Volumes, control: VdiControl, state: SheepState, spawn: Spawn, batcher: Batcher
+    ) -> None:
         """:param stored: the same volumes, of which none is decrypted."""
+        self._control = control
+        self._state = state
         self._volumes = volumes
         self._stored = stored
         self._spawn = spawn
@@ -88,7 +96,8 @@ class RemoteOpens:
             snapshot = request.oid or tag or None
             volumes = self._stored if request.copies & AS_STORED else self._volumes
             read_only = bool(request.copies & READ_ONLY)
-            volume = await volumes.open(name, snapshot=snapshot, read_only=read_only, user=user)
+            start = partial(volumes.open, snapshot=snapshot, read_only=read_only, user=user)
+            volume = await (self._reopen(request.cow_oid, start, bool(snapshot)) if request.cow_oid else start(name))
             if volume.info.encrypted and not _is_private(connection.channel):
                 await _close(volume)
                 raise KeyMissing(f"volume {name} is encrypted, and is served only on this host or over TLS")
@@ -105,6 +114,24 @@ class RemoteOpens:
         volume.watch(connection.is_there)
         volume.identify_client(connection.channel.remote, connection.channel.local)
         self._tell(connection, request, self._last, volume)
+
+    async def _reopen(self, vid: int, start: Callable[[str], Awaitable[Volume]], snapshot: bool) -> Volume:
+        """Opens what the client has open as ``vid``, also if another volume has taken its name.
+
+        :raises VdiNotFound: it was deleted or rolled back.
+        """
+        present = self._control.present
+        known = self._state.vdis.get(now := vid if snapshot else await present(vid))
+        if known is None or known.deleted:
+            raise VdiNotFound(f"vid={vid:x} was deleted")
+        volume = await start(decode_name(known.name))
+        try:
+            if volume.info.vid != now and (snapshot or await present(vid) != await present(volume.info.vid)):
+                raise VdiNotFound(f"another volume has replaced vid={vid:x}")
+        except SheepdogError:
+            await _close(volume)
+            raise
+        return volume
 
     async def _refresh(self, connection: ClientConnection, request: Request, volume: Volume) -> None:
         try:
