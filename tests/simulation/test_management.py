@@ -18,10 +18,20 @@ from sheepdog.client.management import (
     Retention,
     Scope,
 )
-from sheepdog.errors import InvalidParameters, SheepdogError, TagNotFound, VdiExists, VdiLocked, VdiNotFound
+from sheepdog.encryption import keyslots
+from sheepdog.errors import (
+    ClusterUnavailable,
+    InvalidParameters,
+    SheepdogError,
+    TagNotFound,
+    VdiExists,
+    VdiLocked,
+    VdiNotFound,
+)
+from sheepdog.model.settings import INCOMPLETE, Change
 
 from .cases import seeds, slow_except
-from .managing import MiB, api, on_cluster, write
+from .managing import MiB, api, on_cluster, read, write
 
 
 def test_repeated_calls():
@@ -59,6 +69,57 @@ def test_repeated_calls():
 
         assert [(one.volume, one.tag) for one in await two.list_snapshots()] == [("b", "g"), ("c", "g")]
         assert [(one.name, one.size_bytes) for one in await two.list_volumes()] == [("b", 8 * MiB)]
+
+    on_cluster(scenario)
+
+
+@pytest.fixture
+def quick_header(monkeypatch):
+    """Keys are cheap to derive."""
+    for name, value in (("ARGON2_KIB", 64), ("ARGON2_PASSES", 1), ("STRIPES", 100)):
+        monkeypatch.setattr(keyslots, name, value)
+
+
+def test_a_creation_that_fails_late_keeps_its_volume(monkeypatch, quick_header):
+    """The encrypted volume is complete, so a repeated call may have returned it, when the first one gets an error."""
+
+    async def scenario(simulation, one, two):
+        settings = simulation.nodes[0].sheep.control.vdis.settings
+        change = settings.change_even_if_full
+
+        async def unconfirmed(changes):
+            await change(changes)
+            if Change(INCOMPLETE, b"a", None) in changes:
+                raise ClusterUnavailable("the change is in force, but a member has not confirmed it")
+
+        monkeypatch.setattr(settings, "change_even_if_full", unconfirmed)
+        with pytest.raises(SheepdogError, match="not confirmed"):
+            await one.create_volume("a", MiB, passphrase="secret")
+
+        assert [volume.name for volume in await two.list_volumes()] == ["a"]
+
+    on_cluster(scenario)
+
+
+def test_a_repeated_creation_deletes_no_renamed_volume(monkeypatch, quick_header):
+    """A node has died after it had reserved the name of an encrypted volume. No other volume inherits the note."""
+
+    async def scenario(simulation, one, two):
+        await two.create_volume("data", MiB)
+        await write(simulation, "data", 0, b"precious")
+
+        async def die(*arguments):
+            interrupted.cancel()
+            await trio.lowlevel.checkpoint()
+
+        monkeypatch.setattr(simulation.nodes[0].sheep.control.vdis, "_new_volume", die)
+        with trio.CancelScope() as interrupted:
+            await one.create_volume("a", MiB, passphrase="secret")
+        await two.rename_volume("data", "a")
+        with pytest.raises(VdiExists):
+            await two.create_volume("a", MiB, passphrase="secret")
+
+        assert await read(simulation, "a", 0, 8) == b"precious"
 
     on_cluster(scenario)
 

@@ -24,7 +24,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import INDEX_MASK, inode_oid
 from sheepdog.model.inode import NAME_BYTES, name_field
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import RENAMED, RENAMING, Change
+from sheepdog.model.settings import OF_VOLUMES, RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
 from sheepdog.toolkit.refusals import expect_vid
 from sheepdog.toolkit.volume_info import decode_name, encode_name
@@ -72,7 +72,9 @@ class Renames:
             vdis.refuse_renaming(target)
             for known_vid in self._called(name):
                 await vdis.header(known_vid)  # an inode that cannot be read cannot be written either
-            await vdis.settings.change([Change(RENAMING, name, decode_name(target))])
+            # An interrupted creation leaves settings without a volume. With its note, a repetition would replace ours.
+            left = [Change(one, target, None) for one in OF_VOLUMES if vdis.settings.text(one, target) is not None]
+            await vdis.settings.change([*left, Change(RENAMING, name, decode_name(target))])
             await self._carry_out(lock, name, target)
         await vdis.barrier.wait()
 

@@ -242,15 +242,15 @@ class Creation:
         try:
             await self._contents().write_start(header, start)
             await self._vdis.objects.write(inode_oid(header.vdi_id), ENCRYPTION_OFFSET, ENCRYPTED)
-            async with self._vdis.sequencer.exclusive():
-                if self._settings.text(IDENTITY, header.name) != identity:
-                    raise VdiExists("another command has renamed, deleted or replaced the new volume")
-                if self._settings.text(INCOMPLETE, header.name) == BEING_ENCRYPTED:
-                    await self._store(header.name, {INCOMPLETE: None})
         except SheepdogError:
             with suppress(SheepdogError):
                 await self._commands.delete(Which(header.name), How(force=True, vid=header.vdi_id))
             raise
+        async with self._vdis.sequencer.exclusive():  # after an error in here, clients may be using the volume
+            if self._settings.text(IDENTITY, header.name) != identity:
+                raise VdiExists("another command has renamed, deleted or replaced the new volume")
+            if self._settings.text(INCOMPLETE, header.name) == BEING_ENCRYPTED:
+                await self._store(header.name, {INCOMPLETE: None})
         await self._vdis.barrier.wait()
 
     async def _remove_interrupted(self, name: bytes, scope: Scope) -> None:
