@@ -90,6 +90,21 @@ class TestTcp(TransportKit):
         (error,) = server.receivers[0].errors
         assert isinstance(error, TransportError)
 
+    @pytest.mark.parametrize("anyio_backend", [ASYNCIO, UVLOOP])
+    async def test_reset_while_paused(self, transport, listen_address):
+        """Nothing reads a paused connection, so the question whether its peer is there must find the reset."""
+        server = await self.serve(transport, listen_address)
+        host, _, port = server.address.rpartition(":")
+        with socket.create_connection((host, int(port))) as raw:
+            await until(lambda: server.receivers, "the connection")
+            (receiver,) = server.receivers
+            receiver.channel.pause_reading()
+            assert receiver.channel.is_there()
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
+
+        await until(lambda: not receiver.channel.is_there(), "the doubt")
+        await until(lambda: receiver.ended, "the end")
+
     async def test_gone_unseen(self, transport, listen_address, monkeypatch):
         """A connection whose other end vanished without a word is doubted after a while, and then ended by its host."""
         monkeypatch.setattr(streams, "HEARD_MS", 60_000)

@@ -386,6 +386,16 @@ async def test_flush_and_fua_reach_the_volume(make_wire, volumes):
     assert wire.errno(WRITE, 0, 1, flags=FUA, payload=b"z") == Errno.EIO
 
 
+async def test_fua_does_not_use_up_a_loss(make_wire, volumes):
+    """The node reports lost writes once. If a write with FUA gets that report, the next flush fails too."""
+    wire = make_wire()
+    await wire.go()
+    volumes.fail_next("flush", StoreError("lost"))
+
+    assert wire.errno(WRITE, 0, 1, flags=FUA, payload=b"z") == Errno.EIO
+    assert [wire.errno(FLUSH) for _ in range(2)] == [Errno.EIO, 0]
+
+
 async def test_trim_and_zeroes(make_wire, volumes):
     """TRIM frees whole objects; WRITE_ZEROES frees them unless NO_HOLE; both leave zeros."""
     wire = make_wire()

@@ -6,6 +6,7 @@ import gc
 import struct
 import tracemalloc
 
+import anyio
 import pytest
 
 from sheepdog.api import RequestError, StoreError, StoreFull
@@ -143,6 +144,31 @@ async def test_lost_connection_ends_when_requests_have_ended(make_wire, volumes)
 
     assert wire.ended == [wire.connection]
     assert wire.channel.taken() == b""
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_held_back_writes_need_their_client(make_wire, volumes, monkeypatch, returns):
+    """A write that had to wait for room starts only when its client is known to be there. A client that has gone may
+    have repeated it through another sheep."""
+    monkeypatch.setattr(connection_module, "REQUESTS_MAX", 1)
+    wire = make_wire()
+    await wire.go()
+    volumes.hold()
+    wire.request(READ, 0, 1)
+    wire.request(WRITE, 0, 1, payload=b"x")
+    wire.channel.is_there = lambda: False
+
+    volumes.let_go()
+    async with anyio.create_task_group() as group:
+        group.start_soon(wire.settle)
+        await anyio.wait_all_tasks_blocked()
+        assert "write" not in volumes.calls
+        if returns:
+            wire.channel.is_there = lambda: True
+        else:
+            wire.connection.closed(ConnectionResetError("gone"))
+
+    assert ("write" in volumes.calls, len(wire.ended)) == (returns, not returns)
 
 
 async def test_lost_while_opening(make_wire):

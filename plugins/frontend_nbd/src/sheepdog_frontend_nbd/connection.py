@@ -16,6 +16,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
 
+import anyio
+
 from sheepdog.api import (
     Buffer,
     Channel,
@@ -24,6 +26,7 @@ from sheepdog.api import (
     InvalidParameters,
     ReadOnlyObject,
     SheepdogError,
+    StoreError,
     StoreFull,
     VdiLocked,
     Volume,
@@ -55,6 +58,7 @@ logger = logging.getLogger(__name__)
 
 REQUESTS_MAX = 256
 INFLIGHT_BYTES_MAX = 64 * MiB
+CLIENT_POLL_S = 0.1
 HOLE_BYTES_MIN = 32 * KiB  # shorter reads are not worth asking whether they are a hole
 EXTENTS_MAX = 16 * KiB  # descriptors in one block status reply
 _EXTENT_BYTES = 64  # of memory, while its reply is put together
@@ -126,7 +130,7 @@ class Connection:
         self._passing = False  # a receive is being worked through
         self._inflight = 0
         self._inflight_bytes = 0
-        self._negotiating = False  # an option waits for something
+        self._negotiating = False  # an option waits for something, or the connection for a sign of its client
         self._paused = False
         self._finished = False  # nothing more comes; closed when all that came has been answered
         self._farewell = False  # the client said that it is done
@@ -135,6 +139,7 @@ class Connection:
         self._closed = False
         self._gone = False  # the channel has ended
         self._told = False
+        self._loss: Exception | None = None
         self._refusals: set[str] = set()
         self._current_size: Callable[[], int] = lambda: self._size_bytes
         self._grown: Callable[[], None] | None = None
@@ -237,6 +242,9 @@ class Connection:
                     self._close()
                 return
             blocked = self._over()
+            if not blocked and self._paused and not self.channel.is_there():
+                blocked = self._negotiating = True
+                self.negotiation.spawn(self._await_client)
             if not blocked and decoder.blocked:
                 # Callbacks made room while the pass ran, or an option has been answered.
                 decoder.blocked = False
@@ -257,6 +265,14 @@ class Connection:
                 else:
                     self.channel.resume_reading()
             return
+
+    async def _await_client(self) -> None:
+        """Unread requests wait for a sign of their client, which may have repeated them through another sheep."""
+        try:
+            while not self._closing and not self.channel.is_there():
+                await anyio.sleep(CLIENT_POLL_S)
+        finally:
+            self.go_on()
 
     def _over(self) -> bool:
         return (
@@ -423,7 +439,7 @@ class Connection:
         if fua and error is None:
             volume = self.volume
             assert volume is not None, "requests follow the choice of an export"
-            volume.flush(partial(self._changed, cookie, length, 0))
+            volume.flush(partial(self._flushed, cookie, length, True))
             return
         if error is None or not self._unanswered(error):
             self._out.append(SIMPLE_REPLY.pack(SIMPLE_REPLY_MAGIC, 0 if error is None else errno_of(error), cookie))
@@ -431,6 +447,14 @@ class Connection:
         self._inflight_bytes -= length
         if not self._passing:
             self._completed()
+
+    def _flushed(self, cookie: int, length: int, fua: bool, error: Exception | None, _: Any) -> None:  # Any: nothing
+        """The node reports lost writes only once. If it tells a write with FUA, the next flush must fail too."""
+        if not fua:
+            error, self._loss = error or self._loss, None
+        elif isinstance(error, SheepdogError) and error.result == StoreError.result:
+            self._loss = error
+        self._changed(cookie, length, 0, error, None)
 
     def _completed(self) -> None:
         """A request ended outside of a pass."""
@@ -495,7 +519,7 @@ class Connection:
             self._refuse(cookie, Errno.EINVAL)
         elif command == Command.FLUSH:
             self._begin()
-            volume.flush(partial(self._changed, cookie, 0, 0))
+            volume.flush(partial(self._flushed, cookie, 0, False))
         elif command == Command.CACHE:
             self._cache(volume, cookie, offset, length)
         elif self._read_only:

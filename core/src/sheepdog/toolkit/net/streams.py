@@ -39,6 +39,7 @@ ACCEPT_RETRY_S = 0.1  # after a failed accept, usually for lack of file descript
 
 _HEARD = Struct("=II")  # in Linux's tcp_info: milliseconds since the last data and the last confirmation came
 _HEARD_AT = 52
+_TCP_CLOSE = 7  # the state, in its first byte
 
 
 def split_address(address: Address) -> tuple[str, int, str | None]:
@@ -94,12 +95,18 @@ def tune_socket(sock: Socket, *, outgoing: bool) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
 
 
-def is_there(sock: Socket) -> bool:
-    """As ``Channel.is_there``, of a connection that ``tune_socket`` has seen, or of a Unix socket."""
+def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
+    """As ``Channel.is_there``, of a connection that ``tune_socket`` has seen, or of a Unix socket.
+
+    :param reset: is called if the connection has been reset, or has timed out.
+    """
     if sock.family == socket.AF_UNIX:
         return True
     try:
         state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HEARD_AT + _HEARD.size)
+        if state[0] == _TCP_CLOSE:
+            reset()  # a paused channel would not notice
+            return False
         if min(_HEARD.unpack_from(state, _HEARD_AT)) < HEARD_MS:
             return True
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # the silence is longer: the host is asked at once
@@ -243,7 +250,7 @@ class StreamChannel(Channel):
 
     def is_there(self) -> bool:
         sock = self._stream.extra(anyio.abc.SocketAttribute.raw_socket, None)
-        return sock is None or is_there(sock)
+        return sock is None or is_there(sock, self.abort)
 
     @property
     def remote(self) -> Address:

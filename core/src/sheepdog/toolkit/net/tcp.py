@@ -240,7 +240,7 @@ class TcpChannel(Channel):
 
     def is_there(self) -> bool:
         sock = self._transport.get_extra_info("socket")
-        return sock is None or is_there(sock)
+        return sock is None or is_there(sock, self.abort)
 
     @property
     def peer_uid(self) -> int | None:
