@@ -4,6 +4,7 @@ import errno
 import os
 import random
 import stat
+import threading
 import time
 from unittest.mock import Mock
 
@@ -160,6 +161,51 @@ def test_copies_with_holes(tree):
     assert read(tree.open("volume/alpha", os.O_RDONLY)) == (
         b"a" * MiB + bytes(2 * MiB) + b"b" * MiB + bytes(MiB) + b"x" * 11 * MiB
     )
+
+
+def test_a_larger_copy_that_ends_with_a_hole(tree):
+    """The hole reads as zeros, also where the volume had data before the copy made it grow."""
+    tree.open("volume/alpha", os.O_RDWR).write(memoryview(b"old"), 5 * MiB)
+    copy = tree.open("volume/alpha", os.O_WRONLY | os.O_TRUNC)
+    copy.write(memoryview(b"new"), 0)
+    copy.truncate(20 * MiB)
+
+    assert (copy.size(), read(copy).rstrip(b"\0")[-3:]) == (20 * MiB, b"new")
+
+
+def test_buffered_writes_survive_a_full_cluster(tree, volumes):
+    """A new volume keeps what it has acknowledged when storing it fails, and the next sync stores it."""
+    handle = tree.create("volume/new")
+    handle.write(memoryview(b"first"), 0)
+    volumes.objects_max = 0
+    for _ in range(2):
+        with pytest.raises(StoreFull):
+            handle.sync()
+    volumes.objects_max = 1
+    handle.write(memoryview(b"F"), 0)
+    handle.write(memoryview(b" second"), 5)
+    handle.sync()
+
+    assert read(tree.open("volume/new", os.O_RDONLY)) == b"First second"
+
+
+def test_sync_covers_what_another_thread_is_storing(tree, volumes, monkeypatch):
+    """While one thread stores the buffered writes, the file keeps its size, and a sync waits for them."""
+    handle = tree.create("volume/new")
+    handle.write(memoryview(b"data"), 0)
+    syncing, grow, seen = threading.Thread(target=handle.sync), volumes.grow, []
+
+    def overtaken(name, size):
+        syncing.start()
+        syncing.join(0.1)
+        seen.append((handle.size(), volumes.flushes))
+        grow(name, size)
+
+    monkeypatch.setattr(volumes, "grow", overtaken)
+    handle.flush()
+    syncing.join()
+
+    assert (seen, volumes.flushes) == ([(4, 0)], 1)
 
 
 def test_deleting_waits_for_a_late_close(tree, monkeypatch):

@@ -107,11 +107,12 @@ class VolumeFile(Handle):
         self._volume: RemoteVolume = volumes.open(info.name, snapshot=snapshot, read_only=read_only)
         self._new = new
         self._written = 0 if emptied else -1  # up to where an emptied file has been written
-        self._tail = bytearray()  # of a new volume: what comes behind its present end
-        self._lock = threading.RLock()  # for the two above
+        self._tail = bytearray()  # of a new volume: what has been appended, until it is stored
+        self._tail_end = 0
+        self._lock = threading.RLock()  # for the three above
 
     def size(self) -> int:
-        return self._volume.size_bytes + len(self._tail)
+        return max(self._volume.size_bytes, self._tail_end)
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
         self.flush()
@@ -129,6 +130,8 @@ class VolumeFile(Handle):
             self._volume.write(offset, data)
             return
         with self._lock:
+            if self._tail and offset != self._tail_end and end > self._tail_end - len(self._tail):
+                self.flush()
             if self._new and end > self._volume.size_bytes:
                 self._append(data, offset)
             else:
@@ -147,12 +150,13 @@ class VolumeFile(Handle):
                 raise refusal(errno.ENOSPC)
 
     def _append(self, data: memoryview, offset: int) -> None:
-        if offset != self.size():
+        if offset != self._tail_end or offset != self.size():
             self.flush()
             if offset > self._volume.size_bytes:
                 self._grow(offset)
         if offset == self.size():
             self._tail += data
+            self._tail_end = offset + len(data)
             if len(self._tail) >= TAIL_BYTES:
                 self.flush()
         else:
@@ -167,11 +171,10 @@ class VolumeFile(Handle):
         if not self._tail:
             return
         with self._lock:
-            tail, self._tail = self._tail, bytearray()
-            if tail:
-                at = self._volume.size_bytes
-                self._grow(at + len(tail))
-                self._volume.write(at, tail)
+            if self._tail:
+                self._grow(self._tail_end)
+                self._volume.write(self._tail_end - len(self._tail), bytes(self._tail))
+                self._tail = bytearray()  # not before, or a failure would lose it and a sync would not wait
 
     def sync(self) -> None:
         self.flush()
@@ -184,7 +187,7 @@ class VolumeFile(Handle):
             now = self._volume.size_bytes
             if size > now:
                 self._grow(size)
-            elif not size:
+            if not size:
                 self._volume.write_zeroes(0, now, may_free=True)
             elif self._written >= 0:
                 if size > self._written:  # the copy ends with a hole
