@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 from typer import Option
 
 from sheepdog.client import volume
+from sheepdog.client.encryption_record import record_of
 from sheepdog.errors import ConfigError, InvalidParameters, TransportError
+from sheepdog.model.inode import ENCRYPTED
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail, reporting
 
 if TYPE_CHECKING:
@@ -66,13 +68,15 @@ def _ask(prompt: str, option: str) -> str:
 
 
 def header_of(inode: volume.Inode) -> Header | None:
-    """The LUKS2 header of an encrypted volume, or ``None``. An unknown kind of encryption ends the command."""
+    """The LUKS2 header of an encrypted volume, or ``None``. An unknown or unreadable one ends the command."""
     from sheepdog.client.plain import read_header
 
     shown = os.fsdecode(inode.header.name)
     try:
         return read_header(inode)
-    except volume.ObjectReadError:
+    except volume.ObjectReadError as error:
+        if record_of(inode) == ENCRYPTED:
+            fail(f"VDI {shown} is encrypted, and its header cannot be read: {error}")
         return None  # it passes for a plain one: what is done with it then fails, or saves what is left
     except TransportError:
         raise Quit(EXIT_FAILURE) from None

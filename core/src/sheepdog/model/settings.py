@@ -52,6 +52,7 @@ ATTACHED = "attached"  # the hosts that may write to a volume, as ``model.attach
 HOST_SECRETS = "host-secrets"  # an NVMe host's NQN -> what ``model.nvme.HostSecrets`` packs; no command returns it
 MOVING = "moving"  # the redundancy that a volume is getting, as ``model.reshaping.Intent`` packs it
 FLATTENING = "flattening"  # likewise for a clone that is being flattened
+KEY_LOCK = "key-lock"  # the UUID of a LUKS2 header -> a random token of the command that is writing it
 JOB = "job"  # the id of a job -> a ``model.jobs.JobRecord``
 HOST = "host"  # a sheep's address -> a ``model.hosts.HostRow``
 

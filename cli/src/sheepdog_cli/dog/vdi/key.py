@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from typer import Argument, Typer
 
 from sheepdog.client import volume
+from sheepdog.client.key_lock import key_lock
 from sheepdog.client.management import SheepTooOld
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError, TransportError
 from sheepdog.wire import commands
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 
     from sheepdog.encryption.luks import Header, HeaderWrite
 
+CHANGED_MEANWHILE = (
+    "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
+)
 MAY_HAVE_CHANGED = (
     "Failed to write the keys: the VDI has either its previous keys or the new ones. "
     "Keep all passphrases until you have tried them"
@@ -123,14 +127,15 @@ def _store(session: Session, shown: str, header: Header, change: Callable[[], li
     with reporting((InvalidParameters, ConfigError)):
         before = header.revision
         changes = change()
-        inode = open_inode(session, shown)
-        now = header_of(inode)
-        if now is None or now.revision != before:
-            fail(
-                "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
-            )
-        with failing_with(MAY_HAVE_CHANGED):
-            write_changes(inode, changes)
+        with key_lock(session.call, header.uuid) as check_lock:
+            inode = open_inode(session, shown)
+            now = header_of(inode)
+            if now is None or now.revision != before:
+                fail(CHANGED_MEANWHILE)
+            with failing_with(MAY_HAVE_CHANGED):
+                for write in changes:
+                    check_lock()
+                    write_changes(inode, [write])
 
 
 def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated, BinaryIO, NoReturn
 from typer import Argument, Option, Typer
 
 from sheepdog.client import volume
-from sheepdog.client.encryption_record import set_record
+from sheepdog.client.encryption_record import record_of, set_record
 from sheepdog.encryption.mark import HEAD_BYTES, MARK_BYTES, SUBSYSTEM, is_marked
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, PLAIN
@@ -86,6 +86,8 @@ def read(
 
 def _as_stored(shown: str, inode: volume.Inode, source: str | None) -> volume.Volume:
     """The LUKS2 disk: as it is, or with a passphrase so that other tools find zeros where nothing was written."""
+    if source is None and record_of(inode) == ENCRYPTED:
+        return volume.Volume(inode)  # also if its header is lost, to save what is left
     header = header_of(inode)
     if header is None:
         not_encrypted(shown)
