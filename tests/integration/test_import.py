@@ -301,10 +301,10 @@ def test_parts_of_downloads():
     assert server.begins == [0, 12 * MiB]
 
 
-def identity_of(word: str) -> str:
+def identity_of(word: str, *, linked: bool = False) -> str:
     """What an import of that image is resumed by."""
     found: list[str] = []
-    with open_image(word, How(), None, found.append):
+    with open_image(word, How(linked=linked), None, found.append):
         return found[0]
 
 
@@ -318,6 +318,13 @@ def test_only_a_verifiable_image_is_resumed(raw, monkeypatch):
     status = os.stat_result((stat.S_IFBLK, *raw.stat()[1:]))
     monkeypatch.setattr(os, "fstat", lambda descriptor: status)
     assert identity_of(str(raw)) == ""
+
+
+def test_the_identity_covers_all_that_is_read(raw):
+    """A query can select another file, and a backing file can change while the image does not."""
+    with ImageServer(b"disk") as server:
+        assert identity_of(f"{server.url}?disk=1") != identity_of(f"{server.url}?disk=2")
+    assert identity_of(str(raw), linked=True) == ""
 
 
 def test_a_download_without_a_validator_is_not_continued():

@@ -63,11 +63,15 @@ def open_image(word: str, how: How, meter: Meter, identified: Callable[[str], No
     :raises CannotRead: it cannot be had, or is none.
     :raises QemuFailed: as ``qemu.served``.
     """
+
+    def identify(identity: str) -> None:
+        identified("" if how.linked else identity)  # the other files can change while the image does not
+
     with ExitStack() as stack:
         if is_url(word):
             download = Download(word)
             stack.callback(download.close)
-            identified(download.identity)
+            identify(download.identity)
             yield _of_stream(Stream(download), download.length, how, meter, stack)
             return
         try:
@@ -75,13 +79,13 @@ def open_image(word: str, how: How, meter: Meter, identified: Callable[[str], No
             status = os.fstat(file.fileno())
             size = file.seek(0, os.SEEK_END) if _has_places(status, file) else None
             if size is None:
-                identified("")
+                identify("")
                 content = _of_stream(Stream(file), None, how, meter, stack)
             else:
                 file.seek(0)
                 path = os.path.realpath(f"/proc/self/fd/{file.fileno()}")
                 # Writes to a device need not change the modification time of its node.
-                identified(f"{path} {size} {status.st_mtime_ns}" if stat.S_ISREG(status.st_mode) else "")
+                identify(f"{path} {size} {status.st_mtime_ns}" if stat.S_ISREG(status.st_mode) else "")
                 content = _of_file(file, size, word, how, meter, stack)
         except OSError as error:
             raise CannotRead(error.strerror or str(error)) from error

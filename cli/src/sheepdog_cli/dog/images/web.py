@@ -85,8 +85,9 @@ class Download:
         tag = headers.get("ETag", "")
         self._same = tag if tag and not tag.startswith("W/") else headers.get("Last-Modified")
         self._has_parts = headers.get("Accept-Ranges", "").lower() == "bytes" and self._same is not None
-        self.identity = f"{shown_url(url)} {self.length} {self._same}" if self._same else ""
-        """Empty if the server gives nothing by which a change of the file could be detected."""
+        address = shown_url(url) + (f"?{parts.query}" if parts.query else "")
+        self.identity = f"{address} {self.length} {self._same}" if self._same else ""
+        """Empty if the server gives nothing by which a change of the file could be detected. It may hold a secret."""
 
     def _open(self) -> Message:
         headers = dict(self._headers)
