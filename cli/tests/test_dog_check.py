@@ -10,6 +10,7 @@ from clusters import Answer, Cluster, MiB
 
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import Node, NodeId
+from sheepdog.wire.opcodes import Op
 
 VID, OID = 9, 9 << 32
 ADDRESSES = [f"10.0.0.{number}:7000" for number in range(1, 4)]
@@ -195,3 +196,10 @@ def test_dry_run_of_the_cluster(cluster: Cluster) -> None:
     cluster.table[READ_PEER] = strips(missing={1})
     cluster.table[WRITE_STRIP] = lambda header, data: (0, b"", b"")
     assert cluster.dog("cluster", "check").code == 0
+
+
+def test_an_unreadable_volume_fails_the_check(cluster: Cluster) -> None:
+    """``cluster check --dry-run`` does not end with 0 for a volume that it could not look at."""
+    cluster.table[Op.READ_OBJ] = lambda header, data: (NO_OBJ, b"", b"")
+
+    assert cluster.dog("cluster", "check", "--dry-run").code == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
+import cbor2
 import pytest
 import replay
 from clusters import Cluster
@@ -12,9 +13,12 @@ from clusters import Cluster
 from sheepdog.client.cluster_snapshots.farm import Farm, FarmError
 from sheepdog.model.clusterinfo import ClusterInfo
 from sheepdog.model.farm import SnapshotLog, TrunkEntry
+from sheepdog.model.health import AbsentVdi
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.model.vid_bitmap import VidBitmap
 from sheepdog.testing.vectors import load_json, pattern, unpack_archive, vectors_path
+from sheepdog.wire.extensions import VOLUMES_AWAY
+from sheepdog.wire.opcodes import Op
 
 
 @pytest.fixture
@@ -191,3 +195,23 @@ def test_two_saves_at_once(tmp_path: Path) -> None:
         third.add(SnapshotLog(2, 0, 22), b"one", 1000, [])
 
     assert [(record.index, record.tag) for record in Farm(str(tmp_path)).log.records] == [(1, b"one"), (2, b"two")]
+
+
+@pytest.mark.parametrize(
+    ("known", "code"),
+    [(None, 2), ((b"a", True), 2), ((b"a", False), 0), ((b"other", True), 0)],
+    ids=["unknown", "wanted", "working", "unwanted"],
+)
+def test_an_unreadable_snapshot(tmp_path: Path, known: tuple[bytes, bool] | None, code: int) -> None:
+    """The other snapshots are saved, and the command fails if one that was asked for may be missing."""
+    cluster = Cluster()
+    cluster.add_vdi(InodeHeader(name=b"a", tag=b"t", snap_ctime=1, vdi_id=5, nr_copies=1, block_size_shift=22))
+    cluster.table[0x15] = lambda head, data: (0, VidBitmap([5, 6]).pack(), b"")
+    if known:
+        away = AbsentVdi(6, *known, 1, 1, 0, 22, "lost", ())._asdict()
+        cluster.table[VOLUMES_AWAY] = lambda head, data: (0, cbor2.dumps({"volumes": [away]}), b"")
+    cluster.table[Op.CLUSTER_INFO] = lambda head, data: (0, ClusterInfo().pack(), b"")
+
+    outcome = cluster.dog("cluster", "snapshot", "save", "t", str(tmp_path), "a")
+
+    assert (outcome.code, len(Farm(str(tmp_path)).log.records)) == (code, 1), outcome.stderr

@@ -86,6 +86,22 @@ def objects_of(inode: volume.Inode) -> Iterator[int]:
             yield vmstate_oid(header.vdi_id, number)
 
 
+def is_freed(call: Call, vid: int, oid: int) -> bool:
+    """Whether the volume was deleted, or has dropped the object, since its objects were listed.
+
+    Ask this after shards were found missing, because an object is removed only after that. Ask only a thin cluster: a
+    classic one gets only the requests of the original's dog.
+    """
+    try:
+        inode = volume.Inode.read(call, vid, header_only=True)
+        if inode.header.is_deleted or inode.header.is_hypervolume or not is_data(oid):
+            return inode.header.is_deleted
+        entry = volume.read_object(call, inode.oid, MAP_ENTRY_BYTES, offset=map_offset(index_of(oid)))
+    except volume.ObjectReadError:
+        return False
+    return int.from_bytes(entry, "little") != owner_of(oid)
+
+
 class Checker:
     """Checks the objects of one vdi.
 
@@ -156,23 +172,8 @@ class Checker:
             self._check_copies(oid, holders)
 
     def _is_freed(self, oid: int) -> bool:
-        """Whether the volume was deleted, or has dropped the object, since the check began.
-
-        The caller has found shards missing, and an object is removed only after that. Classic clusters get only the
-        requests of the original's dog.
-        """
-        if not self._cluster.locator.thin:
-            return False
         with self._lock:
-            try:
-                inode = volume.Inode.read(self._cluster.call, self._header.vdi_id, header_only=True)
-                if inode.header.is_deleted or inode.header.is_hypervolume or not is_data(oid):
-                    return inode.header.is_deleted
-                at = map_offset(index_of(oid))
-                entry = volume.read_object(self._cluster.call, inode.oid, MAP_ENTRY_BYTES, offset=at)
-            except volume.ObjectReadError:
-                return False
-        return int.from_bytes(entry, "little") != owner_of(oid)
+            return self._cluster.locator.thin and is_freed(self._cluster.call, self._header.vdi_id, oid)
 
     # --- copies ---
 

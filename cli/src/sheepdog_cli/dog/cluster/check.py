@@ -11,7 +11,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
 from sheepdog_cli.dog.vdi.check import check_objects, refuse_while_awaited
 from sheepdog_cli.dog.vdi.options import DryRun
-from sheepdog_cli.dog.vdi.placing import locator_of
+from sheepdog_cli.dog.vdi.placing import is_thin, locator_of
 from sheepdog_cli.dog.vdi.walk import walk
 
 app = Typer()
@@ -23,7 +23,8 @@ def check(session: Session, dry_run: DryRun = False) -> None:
     session.load_nodes()
     refuse_while_awaited(session)
     wrong, locator = 0, None
-    for walked in walk(session, maps=True, entries=True):
+    skipped: list[int] = []
+    for walked in walk(session, maps=True, entries=True, skipped=skipped):
         header = walked.header
         name = name_text(header.name)
         if header.is_snapshot:
@@ -35,5 +36,5 @@ def check(session: Session, dry_run: DryRun = False) -> None:
             wrong += check_objects(session, header, list(objects_of(walked.inode())), locator, dry_run=dry_run)
         except Quit:  # reported already; the other volumes are still checked
             wrong += dry_run or (locator is not None and locator.thin)
-    if wrong:
+    if wrong or (skipped and (dry_run or is_thin(session))):
         raise Quit(EXIT_FAILURE)

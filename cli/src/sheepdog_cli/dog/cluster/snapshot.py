@@ -96,7 +96,9 @@ def save_snapshot(
     if farm.find(name_bytes(tag)) is not None:
         complain("Snapshot tag has already been used for another snapshot, please, use another one.")
         fail(failed, EXIT_SYSTEM)
-    objects = saving.snapshot_objects(walk(session, maps=True, entries=True), names)
+    skipped: list[int] = []
+    objects = saving.snapshot_objects(walk(session, maps=True, entries=True, skipped=skipped), names)
+    unread = saving.unread_snapshots(session.call, skipped, names)
     if not objects:
         complain("Cannot execute. It may be caused by:")
         if names:
@@ -115,6 +117,9 @@ def save_snapshot(
         if isinstance(error, FarmError):
             complain(str(error))
         fail(failed, EXIT_SYSTEM)
+    if unread:
+        vids = ", ".join(f"{vid:x}" for vid in unread)
+        fail(f"{tag} was saved without the VDIs that cannot be read: {vids}", EXIT_SYSTEM)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.client.checker import Checker, Cluster, Finding, objects_of
+from sheepdog.client.checker import Checker, Cluster, Finding, is_freed, objects_of
 from sheepdog.client.placing import Locator
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.ids import format_oid, object_bytes
@@ -109,6 +109,8 @@ def _check_existence(session: Session, shown: str, header: InodeHeader, oids: li
                 fail(f"failed to check objects on {node.id.text}, {describe(response.result)}")
             for at in range(0, len(response.body), 8):
                 oid = int.from_bytes(response.body[at : at + 8], "little")
+                if locator.thin and is_freed(session.call, header.vdi_id, oid):
+                    continue
                 sys.stdout.write(f"[{node.id.text}] oid {format_oid(oid)} is missing.\n")
                 lost += 1
     if lost:

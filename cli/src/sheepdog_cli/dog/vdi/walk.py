@@ -22,6 +22,7 @@ def walk(
     maps: bool = False,
     entries: bool = False,
     unread: dict[int, volume.ObjectReadError] | None = None,
+    skipped: list[int] | None = None,
 ) -> Iterator[WalkedVdi]:
     """Every vdi that is not deleted, by VDI id. One that cannot be read is said on stderr and left out.
 
@@ -29,10 +30,13 @@ def walk(
     :param maps: the maps are read, too, or their objects counted.
     :param entries: the entries of the maps are wanted, not only how many there are.
     :param unread: takes those whose inode nobody has at present, instead of stderr.
+    :param skipped: takes the VDI ids of all that are left out.
     :raises Quit: the list itself cannot be had; said on stderr.
     """
 
     def failed(vid: int | None, error: volume.ObjectReadError | ProtocolError) -> None:
+        if vid is not None and skipped is not None:
+            skipped.append(vid)
         if vid is None or not isinstance(error, volume.ObjectReadError):
             complain(str(error))
         elif unread is not None and error.result in (Result.NO_OBJ, Result.EIO):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from sheepdog.client import admin, volume
+from sheepdog.client.absence import absent_vdis
 from sheepdog.client.admin import Call
 from sheepdog.client.cluster_snapshots.farm import Farm, FarmError
 from sheepdog.client.cluster_snapshots.workers import Advance, for_each
@@ -26,7 +27,7 @@ def snapshot_objects(volumes: Iterable[WalkedVdi], names: Collection[bytes] = ()
     objects: dict[int, InodeHeader] = {}
     for walked in volumes:
         header = walked.header
-        if not header.is_snapshot or header.name.startswith(NAME_PREFIX) or (names and header.name not in names):
+        if not header.is_snapshot or not _is_wanted(header.name, names):
             continue
         headers.append(header)
         for index, owner in walked.items():
@@ -34,6 +35,16 @@ def snapshot_objects(volumes: Iterable[WalkedVdi], names: Collection[bytes] = ()
         for number in range(header.vmstate_objects):
             objects[vmstate_oid(header.vdi_id, number)] = header
     return objects | {inode_oid(header.vdi_id): header for header in headers}
+
+
+def unread_snapshots(call: Call, vids: Sequence[int], names: Collection[bytes] = ()) -> list[int]:
+    """Those of the volumes that cannot be read which ``snapshot_objects`` may have wanted."""
+    known = absent_vdis(call, vids)
+    return [vid for vid in vids if vid not in known or (known[vid].snapshot and _is_wanted(known[vid].name, names))]
+
+
+def _is_wanted(name: bytes, names: Collection[bytes]) -> bool:
+    return bool(name) and not name.startswith(NAME_PREFIX) and (not names or name in names)
 
 
 def save(
