@@ -1,17 +1,24 @@
 """Single situations that the model test reaches only by chance, and the options that it does not use."""
 
+import io
 import json
 import re
 import signal
+import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 
-from sheepdog.client import orders, volume
+from sheepdog.client import key_lock, orders, volume
 from sheepdog.client.claims import Claim
 from sheepdog.errors import RequestError
-from sheepdog.model.settings import INCOMPLETE, Change
+from sheepdog.model.backup import BackupRecord, write_backup
+from sheepdog.model.settings import INCOMPLETE, KEY_LOCK, Change
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.wire.extensions import VOLUME_ORDER
+from sheepdog.wire.opcodes import Op
+from sheepdog_cli.dog import classic
 from sheepdog_mirror.notes import Note
 
 from .machine import CREATE, MiB, stored_objects
@@ -350,3 +357,98 @@ def test_audit_log(dog, place):
 
     assert re.search(r"if then=create size=\d+ names=audited", log)
     assert "find-attributes" not in log
+
+
+def held(dog, *words, at, step=0, **how):
+    """The command, paused before a request with this opcode."""
+    return dog.start(*words, fault="hold", only=f"request {at:#x} ", step=step, **how)
+
+
+def test_concurrent_key_changes(dog, tmp_path):
+    """A passphrase that a command has added with success opens the volume."""
+    for word in ("first", "second", "third"):
+        (tmp_path / word).write_text(word)
+    old = ("--passphrase-file", tmp_path / "first")
+    dog("vdi", "create", "-z", "20", "--encrypted", *old, "a", "1M")
+    add = ("vdi", "key", "add", "a", *old, "--new-passphrase-file")
+    commands = {
+        "second": held(dog, *add, tmp_path / "second", at=Op.WRITE_OBJ),
+        "third": held(dog, *add, tmp_path / "third", at=VOLUME_ORDER, step=1),
+    }
+    added = {word for word, command in commands.items() if command.finish().code == 0}
+
+    assert "second" in added
+    assert dog.site.read("a").passphrases == {"first", *added}
+
+
+def test_a_stale_key_lock_is_taken_over(dog, monkeypatch):
+    """Its former holder notices that, and does not release the lock of its successor."""
+    monkeypatch.setattr(key_lock, "STALE_S", 0.0)
+    call = dog.site.states.call
+    with ExitStack() as first:
+        check_first = first.enter_context(key_lock.key_lock(call, "uuid"))
+        with key_lock.key_lock(call, "uuid") as check_second:
+            with pytest.raises(RequestError, match="taken over"):
+                check_first()
+            first.close()
+            check_second()
+
+    assert orders.settings(call, KEY_LOCK) == {}
+
+
+@pytest.mark.parametrize("pause", [8, -16], ids=["before the records", "before the end"])
+def test_stream_restore_leaves_a_newer_volume_alone(dog, pause, monkeypatch):
+    """While the stream stalls, an operator takes the restore for dead, rolls the volume back and uses it."""
+    dog.make("a", 1)
+    dog("vdi", "snapshot", "-s", "one", "a")
+    dog.write("a", 0, 2)
+    dog("vdi", "snapshot", "-s", "two", "a")
+    stream = b"".join(write_backup([BackupRecord(0, 0, bytes(512))]))
+
+    class Stalling(io.BytesIO):
+        def read(self, count=-1):
+            if self.tell() == pause % len(stream):
+                dog("vdi", "rollback", "-f", "-s", "two", "a")
+                dog.write("a", 0, 3)
+            return super().read(count)
+
+    monkeypatch.setenv("SHEEPDOG_DOG_ADDR", dog.address)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(Stalling(stream)))
+
+    assert (classic.run(["dog", "vdi", "restore", "-s", "one", "a"]), dog.values("a")) == (1, [3])
+
+
+def test_a_load_leaves_a_newer_volume_alone(dog, tmp_path):
+    """An operator has deleted the incomplete volume, and made another one with its name."""
+    dog.make("a", 1)
+    dog("vdi", "snapshot", "-s", "one", "a")
+    dog("cluster", "snapshot", "save", "saved", tmp_path)
+    load = held(dog, "cluster", "snapshot", "load", "saved", tmp_path, "a", at=Op.CREATE_AND_WRITE_OBJ, stdin=b"yes\n")
+    dog("vdi", "delete", "a")
+    dog.make("a", 2)
+
+    assert (load.finish().code, dog.values("a")) == (2, [2])
+
+
+def test_a_snapshot_is_deleted_after_its_lookup(dog):
+    """Its cleared map must not pass for a snapshot of zeros."""
+    dog.make("a", 0)
+    dog("vdi", "snapshot", "-s", "one", "a")
+    dog.write("a", 0, 1)
+    dog("vdi", "snapshot", "-s", "two", "a")
+    backup = held(dog, "vdi", "backup", "-F", "two", "-s", "one", "a", at=Op.READ_OBJ)
+    dog("vdi", "delete", "-s", "two", "a")
+
+    assert backup.finish()[:2] == (1, "")
+
+
+def test_a_partly_cleared_snapshot_of_a_mirror(operators):
+    """A deletion in steps has not ended. The next run sends the objects again, also if the volume has not changed."""
+    dog, other = operators
+    dog.make("a", 1, 2)
+    mirror = ("vdi", "mirror", "run", "a", "--to", other.address)
+    dog(*mirror)
+    other("vdi", "delete", "-m", "1", "-s", other.tags("a")[-1], "a")
+    dog(*mirror)
+
+    assert other.values("a", other.tags("a")[-1]) == [1, 2]

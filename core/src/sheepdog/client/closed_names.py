@@ -29,6 +29,14 @@ class ClosedName:
             return
         self._note = note
 
+    def check(self) -> None:
+        """The name is still this command's. A deletion, a rollback or a rename by an operator ends that.
+
+        :raises Superseded: it is not, and its volume must be left alone.
+        """
+        if self._note:
+            orders.conditional(self._call, [orders.Expected(self._name, note=self._note)])
+
     def open(self) -> None:
         """Clients can open the working volume."""
         if self._note:

@@ -21,7 +21,7 @@ from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, InodeHeader, name_field
 from sheepdog.wire.opcodes import Flag, Op
-from sheepdog.wire.results import Result, describe
+from sheepdog.wire.results import Result, describe, error_for
 
 # Released names of what ``sheepdog.wire`` declares.
 # old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
@@ -118,7 +118,10 @@ def open_vdi(
     """
     try:
         found = find_vdi(call, name, snap_id=snap_id, tag=tag)
-        return Inode.read(call, found.vid, header_only=header_only, direct=direct)
+        inode = Inode.read(call, found.vid, header_only=header_only, direct=direct)
+        if inode.header.is_deleted:  # since the lookup; its cleared map would read as zeros
+            raise error_for(Result.NO_TAG if snap_id or tag else Result.NO_VDI)
+        return inode
     except RequestError as error:
         raise OpenError(
             f"Failed to open VDI {os.fsdecode(name)} (snapshot id: {snap_id} snapshot tag: {os.fsdecode(tag)}): "

@@ -76,7 +76,15 @@ class _Pair:
     def current(self) -> VolumeState | None:
         """``base``, if it is what the copy shows and nothing else is on its way."""
         shown = self.base is not None and self.base.tag == newest(self.there)
-        return self.base if shown and self.note and self.copy and not self.arriving else None
+        return self.base if shown and self.is_clean else None
+
+    @property
+    def is_clean(self) -> bool:
+        """The copy is as the last run has left it. It is not after a deletion has cleared a part of ``ground``."""
+        copy, ground = self.copy, self.ground
+        if self.note is None or self.arriving or copy is None or ground is None:
+            return False
+        return (copy.parent, copy.own, copy.objects) == (ground.vid, 0, ground.objects)
 
 
 class Mirror:
@@ -244,8 +252,9 @@ class Mirror:
     def _fill(self, state: VolumeState, pair: _Pair) -> None:
         """The working volume of the copy has the content of ``state``, or the volume is in ``failed``."""
         try:
+            clean = pair.is_clean
             copy = self._claim(state, pair)
-            self._transfers.send(state, pair.base, copy, pair.ground)
+            self._transfers.send(state, pair.base, copy, pair.ground, trust_holes=clean)
             if copy.size_bytes != state.size_bytes:
                 pair.claim.step(pair.claim.note, then="size", size=state.size_bytes)
         except RequestError as error:
@@ -272,7 +281,7 @@ class Mirror:
         elif ground is None:
             claim.step(note.pack(), then="renew")
             Filling(self._target, self._target.state(claim.vid)).clear_from(0)  # a part of a state that is gone
-        elif pair.note is None or pair.arriving or copy is None or not _is_untouched(copy, ground):
+        elif not pair.is_clean:
             claim.step(note.pack(), then="rollback", tag=encode_name(ground.tag), unused=pair.note is None)
         copy = self._target.state(claim.vid)
         if copy.object_bytes != state.object_bytes:
@@ -319,7 +328,3 @@ class Mirror:
         for pair in pairs:
             if pair.claim.name in differ:
                 self._fail(pair.name, Superseded([pair.claim.name]))
-
-
-def _is_untouched(copy: VolumeState, ground: VolumeState) -> bool:
-    return (copy.parent, copy.own, copy.objects) == (ground.vid, 0, ground.objects)

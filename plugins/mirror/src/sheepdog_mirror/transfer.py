@@ -43,11 +43,20 @@ class Transfers:
         """No thread is left."""
         self._pool.shutdown(cancel_futures=True)
 
-    def send(self, state: VolumeState, base: VolumeState | None, copy: VolumeState, ground: VolumeState | None) -> None:
+    def send(
+        self,
+        state: VolumeState,
+        base: VolumeState | None,
+        copy: VolumeState,
+        ground: VolumeState | None,
+        *,
+        trust_holes: bool = True,
+    ) -> None:
         """The copy has the objects of ``state``, and none behind its end.
 
         :param base: the source's snapshot with the content of ``ground``; without one everything is sent.
         :param copy: at least as large as ``state``. Objects in which it differs from ``ground`` have arrived already.
+        :param trust_holes: where ``ground`` has a hole, ``base`` has one too, or an object of zeros.
         :raises RequestError: an object cannot be read or written, or a snapshot was deleted meanwhile.
         """
         filling = Filling(self._target, copy)
@@ -56,6 +65,8 @@ class Transfers:
         first = _owners(self._target, ground, copy.span)
         if ground is not None:
             _require(self._target, ground)  # against a cleared map, every old object would count as arrived
+        if not trust_holes:
+            before = [owner if theirs else 0 for owner, theirs in zip(before, first, strict=True)]
         changed = [
             index
             for index in range(copy.span)
@@ -128,8 +139,8 @@ def _owners(cluster: VolumeStates, state: VolumeState | None, objects: int) -> l
 
 
 def _require(cluster: VolumeStates, state: VolumeState) -> None:
-    """:raises TagNotFound: the snapshot is gone, so what was read of it is invalid."""
-    if not cluster.exists(state):
+    """:raises TagNotFound: the snapshot is gone or has lost objects, so what was read of it is invalid."""
+    if not cluster.exists(state) or cluster.state(state.vid).objects != state.objects:
         raise TagNotFound(f"the snapshot {state.tag} was deleted while it was read; run the command again")
 
 

@@ -147,8 +147,10 @@ def _restore(
             name.close(made, f"{STREAM_RESTORE}; if that was interrupted, this brings the volume back: {back}")
         _apply(session, base, made, read)
     except (Quit, KeyboardInterrupt):
+        name.check()
         _undo(session, shown, like, resume_vid, saved, pace=pace)
         raise
+    name.check()
     create_like(session, shown, like, base_vid=resume_vid or made, snapshot=True)
     name.open()
     return made

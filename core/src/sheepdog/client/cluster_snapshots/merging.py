@@ -117,15 +117,16 @@ def merge(call: Call, vdi: SavedVdi, discard: Callable[[bytes], None], advance: 
     name = ClosedName(call, vdi.name)
     name.close(0, "is being loaded from a cluster snapshot; if that was interrupted, repeat the command")
     try:
-        _load(call, vdi, advance)
+        _load(call, vdi, name, advance)
     except BaseException:
+        name.check()
         discard(vdi.name)
         name.open()
         raise
     name.open()
 
 
-def _load(call: Call, vdi: SavedVdi, advance: Advance) -> None:
+def _load(call: Call, vdi: SavedVdi, name: ClosedName, advance: Advance) -> None:
     made: dict[int, int] = {}  # saved VDI id -> the one that it has now
     inode: volume.Inode | None = None
     for position, header in enumerate(vdi.headers):
@@ -133,6 +134,7 @@ def _load(call: Call, vdi: SavedVdi, advance: Advance) -> None:
         inode = _next(call, header, inode, vdi.headers[position - 1], 0 if base is None else made[base.vdi_id])
         made[header.vdi_id] = inode.vid
         _fill(call, vdi, position, inode, advance)
+        name.check()
     newest = vdi.headers[-1]
     _next(call, newest, inode, newest, made[newest.vdi_id])
 
