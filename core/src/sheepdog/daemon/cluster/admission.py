@@ -92,6 +92,13 @@ class MetadataKeeper:
         """How new this sheep's copy is."""
         return ()
 
+    def supersedes(self, greeting: Greeting) -> bool | None:
+        """Whether the joiner's epoch follows a later start than that of the waiting cluster, or an earlier one.
+
+        Returns ``None`` if it is the same start, or the copies do not tell.
+        """
+        return None
+
     def is_awaited(self) -> bool:
         """Whether the waiting cluster must not start yet, because a member is sending a newer copy."""
         return False

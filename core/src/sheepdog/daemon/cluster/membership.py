@@ -450,11 +450,7 @@ class Membership(SessionKeeper):
     async def _admit(self, member: Member) -> None:
         """``member`` belongs to the cluster; status, epoch and volumes follow from what it brings."""
         state, greeting = self.state, member.greeting
-        if (
-            state.status is ClusterStatus.WAIT
-            and greeting.ctime
-            and (not state.ctime or (greeting.ctime == state.ctime and self.log.is_newer(greeting, self.epoch_nodes)))
-        ):
+        if state.status is ClusterStatus.WAIT and greeting.ctime and (not state.ctime or self._is_newer(greeting)):
             adopt_configuration(state, greeting)
             state.epoch, self.epoch_nodes, self.classes = greeting.epoch, greeting.members, greeting.classes
             self.log.learn_time(greeting.epoch, greeting.epoch_time)
@@ -477,6 +473,12 @@ class Membership(SessionKeeper):
         self._change(member.admit())
         logger.info("node=%s joined", member.node.id.text)
         await self.reconsider()
+
+    def _is_newer(self, greeting: Greeting) -> bool:
+        if greeting.ctime != self.state.ctime:
+            return False
+        later = self.metadata.supersedes(greeting)
+        return self.log.is_newer(greeting, self.epoch_nodes) if later is None else later
 
     async def _adopt(self, sender: NodeId) -> None:
         """We were welcomed: the state of the others becomes ours."""

@@ -74,9 +74,8 @@ class Log:
         def read() -> list[Stored]:
             return [one for data in self._backend.storedir.read_metadata() if (one := unpack(data, ctime))]
 
-        found = max(
-            await self._backend.executor.run(read), key=lambda one: (one.rows.position, one.intact), default=None
-        )
+        copies = await self._backend.executor.run(read)
+        found = max(copies, key=lambda one: (one.rows.position.rank, one.intact), default=None)
         if found is not None and not found.intact:
             logger.warning("the file of metadata ends with a damaged record, and may lack the last changes")
         return found

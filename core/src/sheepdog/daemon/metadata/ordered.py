@@ -16,10 +16,10 @@ import anyio
 
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.log import Log
-from sheepdog.daemon.metadata.rows import Position, Row, Rows, unpack_position, unpack_rows
+from sheepdog.daemon.metadata.rows import START, Position, Row, Rows, unpack_position, unpack_rows
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.features import Feature
@@ -142,7 +142,8 @@ class OrderedSettings:
     def begin(self, epoch: int) -> None:
         """The cluster starts, or begins an epoch."""
         position = self._rows.position
-        self._rows.position = Position(max(epoch, position.epoch), position.term + 1, position.revision)
+        term = position.term + (1 if self.in_force else START)
+        self._rows.position = Position(max(epoch, position.epoch), term, position.revision)
         if not self.in_force:
             self.enforce()
 
@@ -158,12 +159,20 @@ class OrderedSettings:
         """The member for whose copy the cluster waits."""
         if self.in_force or Feature.METADATA not in self._state.features.on:
             return None
-        position, _, node = max(self._offers(), default=(Position(), False, None))
-        return node if position > self._rows.position else None
+        best = max(self._offers(), key=lambda offer: (offer[0].rank, *offer[1:]), default=None)
+        return best[2] if best and best[0].rank > self._rows.position.rank else None
+
+    def supersedes(self, greeting: Greeting) -> bool | None:
+        """See ``MetadataKeeper``."""
+        told = (one.greeting for one in self._membership.members() if one.greeting.ctime == greeting.ctime)
+        ours = [starts for one in told if one.epoch == self._state.epoch and (starts := _starts(one)) is not None]
+        theirs = _starts(greeting)
+        return None if theirs is None or not ours or theirs == max(ours) else theirs > max(ours)
 
     def is_current(self) -> bool:
         """Whether some member's copy has everything that was acknowledged up to the last epoch."""
-        return any(intact and position.epoch >= self._state.epoch for position, intact, _ in self._offers())
+        starts, epoch = self._rows.position.starts, self._state.epoch
+        return any(intact and one.starts >= starts and one.epoch >= epoch for one, intact, _ in self._offers())
 
     def _member_left(self, node: NodeId) -> None:
         self._arriving.pop(node, None)
@@ -194,7 +203,7 @@ class OrderedSettings:
         self._arriving[sender] += unpack_rows(fields.get("rows"))
         if fields.get("position") is not None:
             rows = Rows(unpack_position(fields["position"]), self._arriving.pop(sender))
-            if not self.in_force and rows.position > self._rows.position:
+            if not self.in_force and rows.position.rank > self._rows.position.rank:
                 self._rows = rows
                 await self._membership.reconsider()
 
@@ -223,6 +232,14 @@ class OrderedSettings:
         """The first member has nobody to send its copy to."""
         if node == self._state.me.id and self.has_copy:
             self._rows = self.own
+
+
+def _starts(greeting: Greeting) -> int | None:
+    """The starts that led to the greeting's epoch; ``None`` unless its copy is intact and of that epoch."""
+    if len(greeting.metadata) <= 3 or not greeting.metadata[3]:
+        return None
+    position = unpack_position(greeting.metadata)
+    return position.starts if position.epoch == greeting.epoch else None
 
 
 def _row_bytes(row: tuple[Any, ...]) -> int:  # Any: as in Row

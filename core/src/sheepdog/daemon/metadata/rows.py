@@ -16,21 +16,32 @@ from sheepdog.toolkit.settings_view import Key, Setting
 
 NAME = ".name"  # the table that gives each id its name, in hexadecimal
 BY_ID, BY_NAME = b"#", b"@"  # begin the key of a volume's rows
+START = 1 << 32  # what a start of the cluster adds to the term
 
 Row: TypeAlias = tuple[str, bytes, int, str | None]  # table, key, version and text; no text removes the row
 
 
 class Position(NamedTuple):
-    """How new a copy is. The copy with the higher position has everything that was acknowledged in the other.
+    """How new a copy is. The copy with the higher ``rank`` has everything that was acknowledged in the other.
 
     :param epoch: the last one in which the copy was in force.
-    :param term: grows whenever the cluster starts or begins an epoch.
+    :param term: grows by one with each epoch, and by ``START`` when the cluster starts after an outage.
     :param revision: grows with each change, and is the version of the rows that it writes.
     """
 
     epoch: int = 0
     term: int = 0
     revision: int = 0
+
+    @property
+    def starts(self) -> int:
+        """How often the cluster has started after an outage."""
+        return self.term // START
+
+    @property
+    def rank(self) -> tuple[int, ...]:
+        """A start supersedes the epochs and changes that only an absent host had stored, however many they are."""
+        return self.starts, *self
 
 
 def unpack_position(value: Any) -> Position:  # Any: what CBOR carries

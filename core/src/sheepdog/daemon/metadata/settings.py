@@ -19,7 +19,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.admission import MetadataKeeper
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.changes import unpack_changes
 from sheepdog.daemon.metadata.merged import MergedSettings
@@ -287,6 +287,9 @@ class Settings(MetadataKeeper):
             newest = max(setting.version for _, setting in former)
             self._ordered.inherit(former, Position(self._state.epoch, 0, newest))
         return self._ordered.greeting()
+
+    def supersedes(self, greeting: Greeting) -> bool | None:
+        return self._ordered.supersedes(greeting)
 
     def is_awaited(self) -> bool:
         return self._ordered.newer() is not None
