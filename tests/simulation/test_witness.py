@@ -95,3 +95,30 @@ def test_one_host_and_the_witness_continue_after_an_outage(monkeypatch):
         assert await read(simulation, 1) == OLD
 
     run(scenario, setup="init")
+
+
+def test_epoch_that_the_witness_never_stored(monkeypatch):
+    """The other host has continued under that number, so the log of the first one does not show that it has all."""
+
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        scene = Scene(simulation)
+        epoch = scene.sheep(1).state.epoch + 1
+        scene.sheep(WITNESS).control.membership._handle = lambda _: trio.sleep_forever()
+        await simulation.kill(0, power=True)
+        await simulation.until(lambda: epoch in simulation.nodes[1].storedir.epochs(), "the next epoch")
+        await scene.crash()
+        await scene.start(0, WITNESS)
+        await simulation.settled()
+        await (await Guest.open(simulation.nodes[0])).write(0, NEW)
+        await trio.sleep(5)
+        await scene.crash()
+        await scene.start(1, WITNESS)
+        await trio.sleep(20)
+
+        assert scene.waits(1)
+        await scene.start(0)
+        await simulation.settled()
+        assert [await read(simulation, number) for number in (0, 1)] == [NEW, NEW]
+
+    run(scenario, setup="init")

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import anyio
@@ -33,6 +34,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.census import Census
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
+from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 
@@ -137,7 +139,7 @@ class Resume:
         first = max(1, min(epoch, max((report.last_clean_epoch for report in reports.values()), default=0)))
         gap = await find_gap(
             range(first, epoch + 1),
-            self._membership.epoch_ring,
+            partial(self._ring, reports),
             redundancies(self._state, census),
             lambda node, number: self._reports.has_data(node, number, epoch),
         )
@@ -146,6 +148,15 @@ class Resume:
         if gap is None and not self._membership.metadata.is_current():
             gap = f"no present host has intact metadata of epoch {epoch}"
         return gap or await self._later_epoch(reports, epoch)
+
+    async def _ring(self, reports: dict[NodeId, Report], epoch: int) -> Ring | None:
+        """As the members of the last epoch have logged it. Any other host may have a history that was cut off."""
+        membership, newest = self._membership, self._state.epoch
+        if epoch == newest:
+            return Ring(membership.epoch_nodes, membership.classes)
+        last = [node.id for node in membership.epoch_nodes if node.id in reports and reports[node.id].epoch == newest]
+        record = None if self._state.me.id in last else await membership.log.fetch(last, epoch)
+        return await membership.epoch_ring(epoch) if record is None else Ring(record.nodes, record.classes)
 
     async def _later_epoch(self, reports: dict[NodeId, Report], epoch: int) -> str | None:
         """Why the absent hosts may have served in an epoch after ``epoch``; ``None`` if they cannot have."""
