@@ -9,7 +9,7 @@ import trio
 
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Facts, Member, judge
-from sheepdog.testing.fakes.cluster import MemorySession
+from sheepdog.testing.fakes.cluster import MemoryDriver, MemorySession
 from sheepdog.testing.simulation import SimulatedSheep, simulate
 from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -307,3 +307,25 @@ def test_epoch_that_only_the_absent_host_logged(order):
         assert [scene.stored(number) for number in order] == [{b"2"}] * len(order)
 
     run(scenario, nosync=False)
+
+
+@pytest.mark.parametrize(("back", "continues"), [((0, 3, 4), False), ((0, 1, 4), True)])
+def test_only_voters_make_the_majority(monkeypatch, voters, back, continues):
+    """Two of three voters may have continued without all other hosts, however many these are."""
+    voters["voters"] = "10.0.0.1:7100,10.0.0.2:7100,10.0.0.3:7100"
+
+    async def servers(driver, me):
+        return voters["voters"].split(","), f"{me.id.host}:7100"
+
+    monkeypatch.setattr(MemoryDriver, "servers", servers)
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(5, 3)
+        await scene.crash()
+        await scene.start(*back)
+        await trio.sleep(GRACE_S + 5)
+
+        assert scene.waits(0) is not continues
+        assert continues or "no majority of the raft voters" in await advice(scene)
+
+    run(scenario)

@@ -199,10 +199,10 @@ class Membership(SessionKeeper):
         if not self.gateway:
             await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
         self._nonce = self._random.getrandbits(64)  # tells one join from the next
-        metadata = await self.metadata.greeting()
+        metadata, server = await self.metadata.greeting(), await self._own_server()
         states, unfinished = inventory(self.state.vdis)
         first, *others = messages.inventory_chunks(states)
-        greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata)
+        greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata, server=server)
         return greeting.pack(), messages.inventory_messages(others)
 
     async def _load(self) -> None:

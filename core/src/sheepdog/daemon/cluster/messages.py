@@ -290,6 +290,7 @@ class Greeting(ClusterFacts):
     features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
     metadata: tuple[int, ...] = ()  # how new its copy is: its own form, see OrderedSettings
     witness: bool = False
+    server: str | None = None  # its address among the driver's built-in servers: empty for none, ``None`` if unknown
 
     def pack(self) -> bytes:
         """The greeting as a payload.
@@ -314,6 +315,7 @@ class Greeting(ClusterFacts):
                 "features": self.features.pack(),
                 "meta": list(self.metadata),
                 "witness": self.witness,
+                "server": self.server,
                 "coders": [list(coding) for coding in self.installed],
             }
         )
@@ -343,6 +345,7 @@ class Greeting(ClusterFacts):
             features=FeatureSet.unpack(fields.get("features")),
             metadata=tuple(number for number in sequence(fields, "meta") if isinstance(number, int)),
             witness=bool(integer(fields, "witness")),
+            server=None if fields.get("server") is None else text(fields, "server"),
         )
 
 

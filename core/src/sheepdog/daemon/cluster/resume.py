@@ -170,7 +170,9 @@ class Resume:
         voters = (await self._membership.driver_words()).get("voters")
         if not voters:
             return "with this cluster driver the absent hosts may have continued alone and have newer data"
-        if 2 * len(reports) <= len(voters.split(",")):  # a voter takes part in Raft before its sheep has joined
+        # A voter takes part in Raft before its sheep has joined. A sheep of an older release does not say if it votes.
+        voters = voters.split(",")
+        if 2 * sum(member.greeting.server in (None, *voters) for member in self._membership.members()) <= len(voters):
             return "the present hosts are no majority of the raft voters, and the others may know a later epoch"
         for node, ending in endings.items():
             if ending == LEFT:

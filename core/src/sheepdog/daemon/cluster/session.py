@@ -19,7 +19,7 @@ from anyio.abc import TaskGroup
 from sheepdog.contracts.cluster import ClusterDriver, ClusterSession, Delivered, Event, Joined, Left
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.state import SheepState, always
-from sheepdog.errors import ClusterUnavailable, JoinRefused, SessionLost
+from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, SessionLost
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 
@@ -225,6 +225,13 @@ class SessionKeeper(ABC):
     async def driver_words(self) -> dict[str, Any]:  # Any: CBOR
         """``status`` of ``driver_status``; empty without a session."""
         return {} if self._session is None else await self._session.status()
+
+    async def _own_server(self) -> str | None:
+        """See ``Greeting.server``."""
+        try:
+            return (await self._driver.servers(self.state.me))[1] or ""
+        except ConfigError:
+            return None
 
     async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
         """As ``ClusterSession.expel``; does nothing without a session."""
