@@ -329,3 +329,28 @@ def test_only_voters_make_the_majority(monkeypatch, voters, back, continues):
         assert continues or "no majority of the raft voters" in await advice(scene)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("stopped", [True, False], ids=["stopped", "crashed"])
+def test_return_that_the_outage_cuts_off(stopped):
+    """A returning host has voted for the later epochs of the absent one, but has not logged any of them yet."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        await simulation.kill(0)
+        await trio.sleep(10)
+        if stopped:
+            scene.sheep(1).state.install(status=ClusterStatus.KILLED)
+            scene.sheep(1).stop(0, "stopped")
+            await trio.sleep(10)
+        await simulation.kill(1)
+        await scene.write(b"2")
+        await simulation.restart(1)
+        scene.sheep(1).control.membership.log.write = lambda *_: trio.sleep_forever()
+        await trio.sleep(10)
+        await scene.crash()
+        await scene.start(0, 1)
+
+        assert f"after {scene.nodes[1].address} left" in await obstacle(scene)
+
+    run(scenario)

@@ -63,13 +63,14 @@ class Generations:
         self.reports = HostReports(self._state, self.identity.record.ctime, self.identity.record.seen)
         self._ending = self.identity.record.ending
         self._serving = False
-        self._has_served = False
+        self._has_served = self._finished = False
         self._reported: tuple[int, Activity] | None = None  # the epoch and the activity as of the last report
         self._due_s = 0.0  # no new generation before this time
         self._failure = ""
         self._wake = anyio.Event()
         self._heard = anyio.Event()
         self._saving = anyio.Lock()
+        self._state.observe(self.tick)
         self._sequencer.register(REPORT, self._apply_report)
         self._sequencer.register(ADVANCE, self._apply_advance)
 
@@ -106,7 +107,7 @@ class Generations:
         :param incomplete: it has to fetch objects that it once had.
         """
         self._serving = self._has_served = True
-        self._ending = CRASHED
+        self._ending = LEFT  # until its log has the epoch: it may have voted for epochs that it does not know yet
         self._reported = None
         await self._save(self._activity()._replace(incomplete=incomplete or self.identity.record.incomplete))
         self._wake.set()
@@ -151,7 +152,7 @@ class Generations:
 
     async def finish(self) -> None:
         """The sheep stops: its last changes are reported, and its record says how it ended."""
-        shut_down = self._state.status is ClusterStatus.SHUTDOWN
+        shut_down, self._finished = self._state.status is ClusterStatus.SHUTDOWN, True
         if self._serving:
             self._ending = SHUT_DOWN if shut_down else LEFT
         with anyio.move_on_after(LAST_SAVE_S):
@@ -175,6 +176,8 @@ class Generations:
 
     async def _advance(self) -> None:
         epoch, activity = self._state.epoch, self._activity()
+        if not self._finished:
+            self._ending = CRASHED
         await self._save(activity)
         # A sheep of an older release logs a warning for every report, so it gets one for each epoch at most.
         silent = not self._all_understand() and self._reported is not None and self._reported[0] == epoch
