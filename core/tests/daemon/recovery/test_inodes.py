@@ -161,7 +161,7 @@ async def test_unchanged_copy(make_store, monkeypatch, answered, old):
 
 @pytest.mark.parametrize("old", [False, True])
 async def test_settled(make_store, monkeypatch, old):
-    """Copies of an inode that differ become the primary's; what is sent are the parts with something in them."""
+    """Copies of an inode that differ become the primary's. Only an old node gets zeros, and all in one request."""
     async with world(3, make_store, copies=3) as w:
         oid = inode_on(w, 0, 1)
         await make(w, oid)
@@ -181,8 +181,7 @@ async def test_settled(make_store, monkeypatch, old):
         await until(lambda: not w.sheep[other].unsettled.oids)
 
         assert [w.content(number, oid, length=INODE_BYTES) == EXPECTED for number in range(3)] == [True] * 3
-        assert len(pushed) == 2
-        assert sum(pushed) < 8 * 4096
+        assert len(pushed) == 1 if old else sum(pushed) < 8 * 4096
 
 
 def know(w, vid, *, deleted):

@@ -261,6 +261,25 @@ async def test_interrupted_push_leaves_no_partial_inode(make_store):
     assert found == [b"last"] * 2
 
 
+@pytest.mark.parametrize("coded", [False, True])
+async def test_interrupted_push_leaves_no_partial_large_shard(make_store, monkeypatch, coded):
+    """A shard of a large object is complete as soon as it is live, because its node serves it and may spread it."""
+    monkeypatch.setattr(settle, "PUSH_BYTES_MAX", STRIP // 2)
+    async with striped(make_store, 3) if coded else world(3, make_store, copies=3) as w:
+        oid, index = w.object_on(0, 1, 2, copies=3), 1 if coded else -1
+        await w.sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))
+        whole_shard = digest(w.content(1, oid, index))
+        w.sheep[1].store.remove(ShardKey(oid, index))
+        mender, held = w.sheep[0].recovery.mender, Held()
+        mender._change = held.after(mender._change)
+        w.sheep[0].unsettled.oids[oid] = None
+        await held.done.wait()
+        found = digest(w.content(1, oid, index))
+        held.go.set()
+
+    assert found == whole_shard
+
+
 async def test_settled_copies_replace_nothing_newer(make_store):
     """A primary that is none any more does not bring what it read before to a holder that has a newer change."""
     async with world(4, make_store, copies=3) as w:

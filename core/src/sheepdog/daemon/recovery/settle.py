@@ -15,7 +15,7 @@ which orders changes of its own, and other holders: what reached former ones und
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -54,8 +54,7 @@ K = TypeVar("K")
 Done: TypeAlias = Callable[[int], None]
 Looks: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Look]]]
 
-PUSH_BYTES_MAX = 16 << 20  # larger objects are pushed in pieces
-GAP_BYTES_MIN = 256 << 10  # so many zeros are worth a request of their own to leave them out
+PUSH_BYTES_MAX = 16 << 20  # releases up to 1.2 push larger objects in pieces
 TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
@@ -187,8 +186,8 @@ class Mender:
         """Holders of a more trustworthy copy than ours, if ours has no checksums.
 
         Each copy has everything that was acknowledged, but ours may also have been damaged on its disk. A copy with
-        checksums wins. If none has any, a majority wins, except for objects that may be pushed in pieces: an
-        interrupted push can leave the same incomplete copy on the other holders. Ours also wins if we have refused
+        checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces:
+        an interrupted push can leave the same incomplete copy on the other holders. Ours also wins if we have refused
         a change for lack of room, because clients have been reading ours since.
         """
         if self.looks is None or oid in self._standing.unsettled.refused:
@@ -240,15 +239,13 @@ class Mender:
         pieces = await self._differing(view, theirs)
         opcode = Op.WRITE_PEER
         if pieces is None:
-            # The first piece becomes a live replica, which its node serves, and spreads if it is the next primary. So
-            # that piece has all data. Only an older release gets gaps, because each of its resyncs comes this way.
-            gap_bytes = GAP_BYTES_MIN if theirs is not None and not theirs.encoded else PUSH_BYTES_MAX
-            opcode, pieces = Op.CREATE_AND_WRITE_PEER, list(_pieces(key.oid, view, placement, gap_bytes))
+            # The new replica is live at once: its node serves it, and spreads it if it is the next primary. So one
+            # request has all data, however much that is.
+            opcode, pieces = Op.CREATE_AND_WRITE_PEER, [_data_range(key.oid, view, placement)]
         for start, stop in pieces:
             result = await self._change(opcode, node, key, start, view[start:stop], placement, reserved=reserved)
             if result:
                 return result
-            opcode = Op.WRITE_PEER
         logger.info("oid=%016x was resynced: copied to node=%s", key.oid, node.text)
         return 0
 
@@ -416,18 +413,7 @@ class Mender:
         logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)
         if node == self._state.me.id:
             return await self.store_own(key, strip, placement, reserved=reserved)
-        first = strip if len(strip) <= PUSH_BYTES_MAX else memoryview(strip)[:PUSH_BYTES_MAX]
-        if len(first) < len(strip):
-            self._standing.unsettled.oids[oid] = (
-                None  # a strip of which only a part arrives must not be taken for whole
-            )
-        result = await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, first, placement, reserved=reserved)
-        offset = len(first)
-        while not result and offset < len(strip):
-            piece = memoryview(strip)[offset : offset + PUSH_BYTES_MAX]
-            result = await self._change(Op.WRITE_PEER, node, key, offset, piece, placement)
-            offset += len(piece)
-        return result
+        return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, strip, placement, reserved=reserved)
 
 
 def _first_error(results: Mapping[K, int]) -> int:
@@ -441,22 +427,8 @@ def _trimmed(content: memoryview) -> tuple[int, Buffer]:
     return (begin, content[begin:end]) if end - begin <= TRIMMED_BYTES_MAX else (0, content)
 
 
-def _pieces(oid: int, content: memoryview, placement: Placement, gap_bytes: int) -> Iterator[tuple[int, int]]:
-    """The ranges of a copy that are pushed, one at least. An object that is created has zeros elsewhere.
-
-    :param gap_bytes: so many zeros end a range.
-    """
-    start, stop = 0, 0
-    if is_sparse(oid) and len(content) <= placement.object_bytes:
-        runs: Iterator[tuple[int, int]] = nonzero_runs(content, 0)
-    else:
-        runs = iter(((0, len(content)),))
-    for begin, end in runs:
-        if begin - stop >= gap_bytes:
-            yield start, stop
-            start = begin
-        stop = end
-        while stop - start > PUSH_BYTES_MAX:
-            yield start, start + PUSH_BYTES_MAX
-            start += PUSH_BYTES_MAX
-    yield start, stop
+def _data_range(oid: int, content: memoryview, placement: Placement) -> tuple[int, int]:
+    """The range that creates this replica. An object that is created has zeros elsewhere."""
+    if not is_sparse(oid) or len(content) > placement.object_bytes:
+        return 0, len(content)
+    return 0, max((end for _, end in nonzero_runs(content, 0)), default=0)
