@@ -29,6 +29,7 @@ collect_ignore = (
         "recovery/test_recovery_purge.py",
         "recovery/test_recovery_settle.py",
         "recovery/test_returned_strips.py",
+        "recovery/test_rollbacks.py",
         "recovery/test_sweep.py",
         "recovery/test_who_left.py",
         "storage/test_journal.py",

@@ -115,7 +115,9 @@ class Striped:
                 else:
                     self.read_alone(oid, offset, length, placement, tried)
 
-            if not self._primary.recovery.must_mend(oid):
+            if placement.ring is not self._state.ring:
+                resolved(Result.OLD_NODE_VER)  # another primary may have a change under way, which must not be decided
+            elif not self._primary.recovery.must_mend(oid):
                 resolved(0)  # all changes of it are complete, but for those that the lane keeps away
             else:
                 self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)

@@ -326,6 +326,8 @@ class Mender:
         there = await self._ask_holders(oid, placement, length=1)
         if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.holders):
             return 0
+        if placement.ring is not self._state.ring:
+            return Result.OLD_NODE_VER  # another primary may have a change under way, which must not be decided
         # Shards from before and after a change that died half-way do not fit together.
         result = await self._wanted.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
         if result:

@@ -1,0 +1,74 @@
+"""Rollbacks of erasure-coded writes beside other writes, reads, corrupt blocks and wrong clocks."""
+
+from __future__ import annotations
+
+import threading
+from functools import partial
+
+import anyio
+import pytest
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.testing.fakes.local_stores import checksummed
+from sheepdog.testing.kits.transport import until
+from sheepdog.wire.results import Result
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from ..data_plane import random_bytes
+from ..recovery_world import world
+from .test_returned_strips import TWO_ONE, make_store
+
+pytestmark = pytest.mark.anyio
+OLD, NEW, NEWER = (random_bytes(seed, 8192) for seed in range(3))
+
+
+def two_one(count, make_store=make_store):
+    return world(count, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE)
+
+
+def begin(made, oid, content, primary=0):
+    """Starts a write, and returns a function that delivers it to the nodes of some shards."""
+    plane = made.sheep[primary]
+    placement, undo = plane.placer.placement(oid), plane.gateway.striped.undo
+    sequence = plane.unsettled.begin(oid)
+    strips = placement.scheme.split(content, offset_bytes=0)
+
+    async def deliver(*indexes):
+        results = []
+        for index in indexes:
+            holder = next(one for one in made.sheep if one.node.id == placement.holders[index])
+            change = (ShardKey(oid, index), ((0, strips[index].data),), undo.number(sequence), undo.start, sequence)
+            write = partial(holder.gateway.striped.undo.write, *change, placement.holders)
+            results.append(await result_of(holder.batcher, write))
+        return results
+
+    return deliver
+
+
+async def test_former_primary_decides_nothing():
+    """A read that has waited in the queue of a former primary does not roll back a write of the present one."""
+    async with two_one(4) as made:
+        oid = made.object_on(3, 0, 1, copies=3)
+        await made.change(0, 1, 2)
+        await made.recovered()
+        former, waiting = made.sheep[0], []
+        await former.objects.create(oid, 0, OLD)
+        former.primary.queues.enter(oid, waiting.append, lambda _: None)
+        results = []
+        former.gateway.striped.read_computed(oid, 0, 512, former.placer.placement(oid), lambda *end: results.append(end))
+        await made.change(0, 1, 2, 3)
+        await made.recovered()
+        await made.sheep[3].objects.write(oid, 0, OLD)
+        deliver = begin(made, oid, NEW, primary=3)
+
+        assert await deliver(0) == [0]
+        with former.batcher:
+            former.unsettled.oids[oid] = None
+            waiting[0](0)
+            del former.unsettled.oids[oid]
+        await until(lambda: results, "the read to end")
+        assert await deliver(1, 2) == [0, 0]
+
+        assert bytes(await made.sheep[2].objects.read(oid, 0, len(NEW))) == NEW
