@@ -72,3 +72,21 @@ async def test_former_primary_decides_nothing():
         assert await deliver(1, 2) == [0, 0]
 
         assert bytes(await made.sheep[2].objects.read(oid, 0, len(NEW))) == NEW
+
+
+async def test_clock_went_back():
+    """The primary has restarted in the same epoch, with an earlier time. Its interrupted write is rolled back."""
+    async with two_one(3) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        primary, undo = made.sheep[0], made.sheep[0].gateway.striped.undo
+        undo.start = 2000
+        await primary.objects.create(oid, 0, OLD)
+        await primary.objects.write(oid, 0, OLD)
+        undo.start, undo._base = 1000, undo._base ^ 1 << 40
+        assert await result_of(primary.batcher, partial(undo.introduce, [one.node.id for one in made.sheep])) == 0
+        await begin(made, oid, NEW)(0, 2)
+
+        await made.change(1, 2)
+        await made.recovered()
+
+        assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD

@@ -474,26 +474,33 @@ class _Resolve:
                 then()
 
     def _collected(self) -> None:
-        with_record = [state for state in self._states.values() if state.number]
-        if not with_record:
+        records = sorted((state for state in self._states.values() if state.number), key=lambda state: state.age)
+        if not records:
             if self._clears:
                 self._tell(0, True)
             else:
                 self._done(0)
             return
-        last = max(with_record, key=lambda state: state.age)
+        last = records[-1]
         present = [state for node, state in self._states.items() if node in last.holders]
         if not all(state.has(last) for state in present):
-            self._ask(list(self._states), last.number, lambda: self._judge(last))
+            # The start of a primary is a time, so of two starts in one epoch the later may seem to be the earlier.
+            rivals = [one for one in records if one.epoch == last.epoch and one.number >> 32 != last.number >> 32]
+            self._ask(list(self._states), last.number, partial(self._judge, last, rivals))
         elif len(present) < self._need:
             self._done(0)
         else:
             self._tell(last.number, True)
 
-    def _judge(self, last: StripState) -> None:
+    def _judge(self, last: StripState, rivals: list[StripState]) -> None:
+        """:param rivals: the records that may be later than ``last``, if that is complete."""
         states = self._states
+        complete = any(state.complete for state in states.values())
+        if complete and rivals:
+            self._ask(list(states), rivals[-1].number, partial(self._judge, rivals[-1], []))
+            return
         lacking = any(not state.has(last) and node in last.holders and state.knows for node, state in states.items())
-        self._tell(last.number, not lacking or any(state.complete for state in states.values()))
+        self._tell(last.number, not lacking or complete)
 
     def _tell(self, number: int, stays: bool) -> None:
         nodes = [node for node, state in sorted(self._states.items()) if state.number or stays]
