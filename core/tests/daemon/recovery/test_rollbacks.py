@@ -90,3 +90,30 @@ async def test_clock_went_back():
         await made.recovered()
 
         assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD
+
+
+async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):
+    """A node returns with an interrupted write, and its shard lacks a later one. The rollback makes that shard live."""
+    async with two_one(3) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD)
+        await made.sheep[0].objects.write(oid, 0, OLD)
+        plane, key = made.sheep[1], ShardKey(oid, 1)
+        outdated = made.content(1, oid, 1)
+        await made.sheep[0].objects.write(oid, 8192, NEWER)
+        await begin(made, oid, NEW)(1)
+        made.put(1, oid, outdated, 1)
+        plane.store.retire(key, 1)
+        revived, go, retire = threading.Event(), threading.Event(), plane.store.retire
+        monkeypatch.setattr(plane.store, "retire", lambda *what: (revived.set(), go.wait(5), retire(*what)))
+        undo = plane.gateway.striped.undo
+        with plane.batcher:
+            undo.decide(oid, undo.memory.records[oid].number, False, lambda *_: None)
+        await until(revived.is_set, "the rollback")
+
+        try:
+            found = [bytes(await one.objects.read(oid, 8192, len(NEWER))) for one in made.sheep]
+        finally:
+            go.set()
+
+        assert found == [NEWER] * 3

@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import random
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.objects.striped_undo import _put_back
+from sheepdog.daemon.objects.striped_undo import StripUndo, _put_back
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
@@ -290,6 +291,46 @@ def test_stale_strip_that_cannot_be_taken_back(sheep, monkeypatch):
         _put_back(sheep.store, sheep.records[KEYS[0].oid], True)
 
     assert not sheep.store.exists(KEYS[0])
+
+
+def test_stale_strip_whose_old_content_is_gone(sheep):
+    """Its stale version is removed too. Otherwise a rebuild would combine it with shards that were rolled back."""
+    sheep.change(KEYS[0], 1, b"b" * SIZE, 1)
+    sheep.store.retire(KEYS[0], 5)
+    for name in spares(sheep.directory):
+        (sheep.directory / "obj" / ".stale" / name).unlink()
+
+    sheep.take_back(KEYS[0])
+
+    assert not sheep.store.exists(KEYS[0]) and not list(sheep.store.stale_keys())
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("step", ["sync_stale", "retire"])
+def test_crash_during_the_rollback_of_a_stale_strip(sheep, monkeypatch, step, whole):
+    """The rollback has made the shard live. It is stale again after the start, and can still be rolled back."""
+    before = sheep.get(KEYS[0])
+    (sheep.change if whole else sheep.change_part)(KEYS[0], 1, b"b" * SIZE, 1)
+    sheep.store.retire(KEYS[0], 5)
+
+    def crash(*_):
+        sheep.log.made.commit()
+        raise KeyboardInterrupt
+
+    for name in {step, "retire"}:
+        monkeypatch.setattr(sheep.files, name, crash)
+    with pytest.raises(KeyboardInterrupt):
+        sheep.take_back(KEYS[0])
+    sheep.crash()
+    again = Sheep(sheep.directory, plain)
+
+    StripUndo(SimpleNamespace(observe=id), None, None, SimpleNamespace(store=again.store))
+
+    assert not again.store.exists(KEYS[0])
+    again.take_back(KEYS[0])
+    again.store.revive(KEYS[0], 5)
+    assert again.get(KEYS[0]) == before
+    again.end()
 
 
 def test_files_are_used_again(sheep):

@@ -183,6 +183,9 @@ class PeerRequests:
         if request.flags & Flag.RECOVERY:
             self._read_version(key, connection, request)
             return
+        if key.index != REPLICA and self._undo.is_half_way(key.oid):
+            respond(Result.NETWORK_ERROR, None)
+            return
         if request.flags & own.IF_CURRENT:
             if self._gateway.reads_here(key.oid, self._placer.placement(key.oid)):
                 shards.read(key, request.offset, length, respond)

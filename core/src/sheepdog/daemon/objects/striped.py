@@ -132,7 +132,10 @@ class Striped:
         """The bytes of one strip, from wherever its holder is."""
         node = placement.holders[part.index]
         if node == self._state.me.id and self._shards is not None:
-            self._shards.read(ShardKey(oid, part.index), part.offset_bytes, part.length_bytes, done)
+            if self.undo.is_half_way(oid):
+                done(Result.NETWORK_ERROR, None)
+            else:
+                self._shards.read(ShardKey(oid, part.index), part.offset_bytes, part.length_bytes, done)
             return
 
         def answered(response: Response) -> None:

@@ -35,6 +35,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from struct import Struct
 from typing import Any, NamedTuple, TypeAlias
@@ -58,7 +59,7 @@ from sheepdog.daemon.storage.strip_memory import (
     StripMemory,
     unpack_nodes,
 )
-from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
+from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import UndoDecision, UndoHello, UndoQuery
@@ -114,6 +115,11 @@ class StripUndo:
         self._peers = peers
         self._shards = shards
         self.memory = shards.store.log.strips_left.copy() if shards and shards.store.log else StripMemory()
+        if shards is not None:
+            try:
+                _retire_revived(shards.store, self.memory.records.values())
+            except StoreError as error:
+                logger.warning("interrupted rollbacks cannot be checked: %s", error)
         self._introduced: set[NodeId] = set()  # in this epoch
         self._preparing: dict[int, int] = {}
         """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
@@ -319,7 +325,13 @@ class StripUndo:
                 self.forget(oid)
             done(result, None)
 
+        self.memory.doubt(record.key, record.number)
         shards.run(record.key, lambda: _put_back(store, record, durable), ended)
+
+    def is_half_way(self, oid: int) -> bool:
+        """Whether a rollback has begun or is due here. The strip must not be read: it may be a stale version."""
+        record = self.memory.records.get(oid)
+        return record is not None and not record.whole
 
     # ---- as primary: deciding
 
@@ -387,11 +399,10 @@ def _unpack(body: Buffer) -> StripState:
 
 def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
     """The strip has its old bytes, be it live or set aside meanwhile. On a worker thread."""
-    key = record.key
+    key, log = record.key, store.log
 
-    def write() -> None:
-        if store.log is not None:
-            store.log.doubt_strip(record)
+    def write() -> bool:
+        """Returns False if the old content is gone."""
         for offset, old in record.pieces:
             try:
                 store.write(key, old, offset_bytes=offset, durable=durable)
@@ -399,33 +410,56 @@ def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
                 if any(old):
                     raise
                 store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)  # it was no more
-        if record.exchange is not None and not store.put_back(key, record.exchange.old, durable=durable):
-            # A disk that held it went, or whoever looked after the files. Others have what it is computed from.
-            logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
-            store.remove(key)
-            store.sync((key,))
-        if store.log is not None:
-            store.log.drop_strip(key)
+        if record.exchange is None or store.put_back(key, record.exchange.old, durable=durable):
+            return True
+        # A disk that held it went, or whoever looked after the files. Others have what it is computed from.
+        logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
+        return False
 
-    for _ in range(3):  # it may be set aside between two looks
+    def write_stale(epoch: int) -> None:
+        store.revive(key, epoch)
         try:
-            write()
-            return
-        except ObjectNotFound:
-            pass
+            store.sync_stale()
+            restored = write()
+        finally:
+            store.retire(key, epoch)
+            store.sync_stale()
+        if not restored:
+            store.drop_stale(key, epoch)
+            store.sync_stale()
+
+    _retire_revived(store, (record,))
+    if log is not None:
+        log.doubt_strip(record)
+    for _ in range(3):  # it may be set aside between two looks
+        with suppress(ObjectNotFound):
+            if not write():
+                store.remove(key)
+                store.sync((key,))
+            break
         aside = max((epoch for stale, epoch in store.stale_keys() if stale == key), default=None)
         if aside is not None:
-            store.revive(key, aside)
-            try:
-                store.sync_stale()
-                write()
-            finally:
-                store.retire(key, aside)
-                store.sync_stale()
-            return
+            write_stale(aside)
+            break
         if not store.exists(key):
-            return  # a disk went, and the strip with it
-    raise StoreBusy(f"oid={key.oid:016x} is being moved")
+            break  # a disk went, and the strip with it
+    else:
+        raise StoreBusy(f"oid={key.oid:016x} is being moved")
+    if log is not None:
+        log.drop_strip(key)
+
+
+def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:
+    """Marks stale again the shards that an interrupted rollback has left live. They may have missed later changes.
+
+    A version that became stale after a change is the one that has it, because a new live shard drops the record.
+    """
+    since = {record.key: record.epoch for record in records if not record.whole and store.exists(record.key)}
+    if since:
+        versions = sorted((key, epoch) for key, epoch in store.stale_keys() if key in since and epoch >= since[key])
+        for key, epoch in dict(versions).items():
+            store.retire(key, epoch)
+        store.sync_stale()
 
 
 class _Resolve:
