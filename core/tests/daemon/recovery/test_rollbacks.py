@@ -117,3 +117,48 @@ async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):
             go.set()
 
         assert found == [NEWER] * 3
+
+
+@pytest.fixture
+def with_checksums(tmp_path):
+    def make(number):
+        (base := tmp_path / str(number)).mkdir()
+        return checksummed(make_store(number), ChecksumFiles(str(base), durable=False, boot_id="b"))
+
+    return make
+
+
+def spoil(made, oid, *indexes):
+    for index in indexes:
+        made.sheep[index].store.engine.write(ShardKey(oid, index), b"rotten", offset_bytes=100, durable=False)
+
+
+async def test_interrupted_write_to_a_corrupt_block(with_checksums):
+    """Its old content is unknown, so it could not be rolled back. The shard is rebuilt before it takes a write."""
+    async with two_one(3, with_checksums) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD)
+        await made.sheep[0].objects.write(oid, 0, OLD)
+        spoil(made, oid, 1)
+        await begin(made, oid, NEW)(0, 1)
+
+        made.sheep[0].unsettled.oids[oid] = None
+        assert await result_of(made.sheep[0].batcher, partial(made.sheep[0].primary.settle, oid)) == Result.SUCCESS
+
+        assert bytes(await made.sheep[2].objects.read(oid, 0, len(OLD))) == OLD
+
+
+@pytest.mark.parametrize("marked", [False, True])
+async def test_write_to_blocks_beyond_repair(with_checksums, marked):
+    """With too few intact shards for a rebuild, a write still replaces the corrupt blocks, also after a crash."""
+    async with two_one(3, with_checksums) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD + NEWER)
+        spoil(made, oid, 0, 1)
+        if marked:
+            made.sheep[0].unsettled.oids[oid] = None
+
+        with anyio.fail_after(10):
+            await made.sheep[2].objects.write(oid, 0, NEW)
+
+        assert bytes(await made.sheep[2].objects.read(oid, 0, 2 * len(NEW))) == NEW + NEWER

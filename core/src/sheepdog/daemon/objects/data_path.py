@@ -95,15 +95,12 @@ class DataPath:
         self.settler.tick(now)
         self.gateway.flushes.tick(now)
         if self._cache is not None:
-            self._cache.tick(now, self._awaits_resync)
+            self._cache.tick(now, self.primary.unsettled.marked)
 
     async def close(self) -> None:
         """Makes the cached writes durable. No request may follow."""
         if self._cache is not None:
-            await result_of(self._batcher, partial(self._cache.close, self._awaits_resync))
-
-    def _awaits_resync(self, oid: int) -> bool:
-        return dict.__contains__(self.primary.unsettled.oids, oid)  # a cautious sheep's marks contain every object
+            await result_of(self._batcher, partial(self._cache.close, self.primary.unsettled.marked))
 
     @property
     def busy(self) -> bool:

@@ -124,6 +124,7 @@ class StripUndo:
         self._preparing: dict[int, int] = {}
         """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
         anything else happens to its object: whoever sent it has given it up."""
+        self._corrupt: set[int] = set()  # objects whose last change was refused for a corrupt block
         self._epoch = 0
         state.observe(self._state_changed)
         # Not from Services: it only has to differ from that of any other start of any sheep.
@@ -250,30 +251,41 @@ class StripUndo:
         shards = self._shards
         assert shards is not None, "a sheep with strips has a store"
         old: list[Buffer] = [b""] * len(pieces)
-        worst = 0
+        worst, corrupt = 0, False
         left = len(pieces) + 1
 
         def one(place: int, result: int, data: Any) -> None:  # Any: the bytes on success
-            nonlocal worst, left
+            nonlocal worst, corrupt, left
             left -= 1
             if result == Result.EIO:
-                # Corrupt: nothing to put back, and no reason to refuse the write for ever. The change is on record all
-                # the same: a holder that knows nothing of it would testify that it was never made.
-                old[place] = bytes(pieces[place][1])
+                # If the change is made, it is on record all the same: a holder that knows nothing of it would testify
+                # that it was never made.
+                old[place], corrupt = bytes(pieces[place][1]), True
             elif result:
                 worst = worse(worst, result)
             elif place >= 0:
                 old[place] = data
             if left:
                 return
-            if worst:
-                done(worst, None)
+            if worst or (corrupt and self._awaits_rebuild(key.oid)):
+                done(worst or Result.NETWORK_ERROR, None)
             else:
+                self._corrupt.discard(key.oid)
                 make(tuple((offset, former) for (offset, _), former in zip(pieces, old, strict=True)), None)
 
         for place, (offset, data) in enumerate(pieces):
             shards.read(key, offset, len(data), partial(one, place))
         one(-1, 0, None)
+
+    def _awaits_rebuild(self, oid: int) -> bool:
+        """Whether a change of corrupt blocks, which could not be rolled back, has to wait for a resync.
+
+        It waits for one only. If that leaves them corrupt, nothing but the change can replace them.
+        """
+        if oid not in self._corrupt:
+            self._corrupt.add(oid)
+            self._unsettled.abandon(((0, oid),))
+        return self._unsettled.marked(oid)
 
     def forget(self, oid: int) -> None:
         """The object was made anew, removed or decided upon."""

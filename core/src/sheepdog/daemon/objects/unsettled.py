@@ -130,6 +130,10 @@ class Unsettled:
             self.oids[oid] = None
             self.remarked.add(oid)
 
+    def marked(self, oid: int) -> bool:
+        """Whether the object itself awaits a resync. A cautious sheep's ``oids`` contains every object."""
+        return dict.__contains__(self.oids, oid)
+
     def settled(self, oid: int) -> None:
         """All holders of ``oid`` have the same content."""
         self.oids.pop(oid, None)

@@ -357,6 +357,9 @@ class Mender:
             if len(found.parts) < need:
                 found = await search_elsewhere(oid, placement, need, found, self._finder, self._standing, self._wanted)
             if len(found.parts) < need:
+                stored = await self._ask_holders(oid, placement, length=0) if found.corrupt else {}
+                if sum(one.content is not None for one in stored.values()) == len(placement.holders) >= need:
+                    return 0  # none is missing, and the corrupt blocks must not keep writes from replacing them
                 if not found.doubtful or await self.is_leftover(oid):
                     # Removed, or its creation never completed.
                     self._standing.unsettled.settled(oid)
