@@ -57,7 +57,9 @@ async def test_former_primary_decides_nothing():
         await former.objects.create(oid, 0, OLD)
         former.primary.queues.enter(oid, waiting.append, lambda _: None)
         results = []
-        former.gateway.striped.read_computed(oid, 0, 512, former.placer.placement(oid), lambda *end: results.append(end))
+        former.gateway.striped.read_computed(
+            oid, 0, 512, former.placer.placement(oid), lambda *end: results.append(end)
+        )
         await made.change(0, 1, 2, 3)
         await made.recovered()
         await made.sheep[3].objects.write(oid, 0, OLD)
