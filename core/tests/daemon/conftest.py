@@ -31,6 +31,7 @@ collect_ignore = (
         "recovery/test_returned_strips.py",
         "recovery/test_rollbacks.py",
         "recovery/test_sweep.py",
+        "recovery/test_unchecked_shards.py",
         "recovery/test_who_left.py",
         "storage/test_journal.py",
         "storage/test_logged_strips.py",

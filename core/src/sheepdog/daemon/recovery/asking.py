@@ -24,6 +24,7 @@ from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit import huge_pages
@@ -65,6 +66,15 @@ class Answer:
     sums: array[int] | None = None  # of all of the content, where we have made them
 
 
+def require_checked(shards: Shards, key: ShardKey) -> None:
+    """For whoever reads a local shard past ``Shards``, whose gate keeps those that may have missed changes.
+
+    :raises TransportError: the shard has yet to be checked against an epoch (``aside``).
+    """
+    if shards.gate is not None and shards.gate(key):
+        raise TransportError(f"oid={key.oid:016x} may be outdated on this node")
+
+
 class Asker:
     """Asks for a sheep that recovers."""
 
@@ -76,9 +86,8 @@ class Asker:
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
-        corrupt: Callable[[ShardCorrupt], None],
+        shards: Shards | None,
     ) -> None:
-        """:param corrupt: is told of corrupt local shards."""
         self._state = state
         self._peers = peers
         self._executor = executor
@@ -86,7 +95,7 @@ class Asker:
         self._standing = standing
         self._pace = pace
         self._spare: list[bytearray] = []  # for pieces: new memory is slower than what was used before
-        self.corrupt = corrupt
+        self._shards = shards
 
     def _lossy(self) -> int:
         """Up to this epoch the local store may lack what it once had."""
@@ -387,8 +396,9 @@ class Asker:
 
     async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
         """:param read: gives the content and its version, on a worker thread."""
-        reader = self._reader
-        assert reader is not None, "only a sheep with a store holds objects"
+        reader, shards = self._reader, self._shards
+        assert reader is not None and shards is not None, "only a sheep with a store holds objects"
+        require_checked(shards, key)
 
         def work() -> Answer:
             content, version = read(reader)
@@ -400,7 +410,7 @@ class Asker:
         try:
             return await self._executor.run(work)
         except ShardCorrupt as error:
-            self.corrupt(error)
+            shards.corrupt(error)
             return Answer(None, LIVE, self._lossy(), corrupt=True)
 
     async def _ask_piece(

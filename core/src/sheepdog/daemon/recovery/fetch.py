@@ -36,7 +36,8 @@ from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ShardCorrupt, TransportError
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 
@@ -103,10 +104,10 @@ class Finder(Asker):
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
-        corrupt: Callable[[ShardCorrupt], None],
+        shards: Shards | None,
         ring_of: RingOf,
     ) -> None:
-        super().__init__(state, peers, executor, reader, standing, pace, corrupt)
+        super().__init__(state, peers, executor, reader, standing, pace, shards)
         self._ring_of = ring_of
         self._rings: dict[int, Ring | None] = {}
 

@@ -21,13 +21,14 @@ from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
-from sheepdog.daemon.recovery.versions import StaleIndex
+from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError, TransportError
+from sheepdog.model.node import NodeId
 from sheepdog.toolkit.held import digest
 from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
@@ -266,7 +267,7 @@ class Missing:
         """What was set aside here last, in epoch ``newest``, is live again, if a present holder has exactly that."""
         generation, store = self._standing.generation, self._keep.shards.store
         for node in placement.others:
-            theirs = await self._finder.digest(node, key.oid)
+            theirs = await self._finder.digest(node, key.oid) if await self._is_current(node, key, placement) else None
             if theirs is None:
                 continue
             try:
@@ -278,3 +279,10 @@ class Missing:
                 return False
             return not await self._keep.revive(key, newest)
         return False
+
+    async def _is_current(self, node: NodeId, key: ShardKey, placement: Placement) -> bool:
+        """Whether ``node`` serves its replica in this epoch. It gives the digest also of one that may be outdated."""
+        try:
+            return (await self._finder.ask(node, key, placement, self._state.epoch, length=0)).version == LIVE
+        except TransportError:
+            return False

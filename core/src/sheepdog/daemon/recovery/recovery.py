@@ -59,7 +59,7 @@ from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.errors import RequestError, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.moves import moves
@@ -129,7 +129,7 @@ class Recovery:
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + self._parallel // 2, rate)
         self.throttle, self.set_throttle, self.hurried = self.pace.throttle, self.pace.set_throttle, self.pace.hurried
-        self.finder = Finder(state, peers, executor, reader, standing, self.pace, self._corrupt, ring_of)
+        self.finder = Finder(state, peers, executor, reader, standing, self.pace, shards, ring_of)
         self._crowding = Crowding(state, standing, placer, self._keep, self._index, executor, clock)
         self._wanted = wanted = Wanted(state, standing, batcher, gateway)
         self.missing = missing = Missing(
@@ -207,10 +207,6 @@ class Recovery:
     def _store(self) -> LocalStore:
         assert self._shards is not None, "only a sheep with a store holds objects"
         return self._shards.store
-
-    def _corrupt(self, error: ShardCorrupt) -> None:
-        if self._shards is not None:
-            self._shards.corrupt(error)
 
     # ---- for the control plane
 

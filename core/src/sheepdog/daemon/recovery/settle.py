@@ -25,7 +25,7 @@ from sheepdog.daemon.objects.missing import part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Look, Verdict, best_of
 from sheepdog.daemon.recovery import differences
-from sheepdog.daemon.recovery.asking import Answer
+from sheepdog.daemon.recovery.asking import Answer, require_checked
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.keep import Keeper
@@ -135,6 +135,7 @@ class Mender:
     async def _settle_copies(self, oid: int, placement: Placement) -> int:
         key = ShardKey(oid, REPLICA)
         store = self._shards.store
+        require_checked(self._shards, key)
         if not await self._executor.run(lambda: store.exists(key)):
             result = await self._missing.fetched(oid, REPLICA)
             if result == Result.NO_OBJ:

@@ -29,6 +29,7 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.objects.verdicts import Look, Outcome, Verdict, best_of, judge_strips
+from sheepdog.daemon.recovery.asking import require_checked
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.peers import PeerPool
@@ -218,6 +219,7 @@ class Repairs:
         """What this sheep has."""
         assert self._shards is not None, "asked of a sheep with a store"
         store = self._shards.store
+        require_checked(self._shards, key)
         try:
             verdict = await self._verify(self._shards, key)
             return Look(verdict, await self._executor.run(partial(store.stored_digest, key)))

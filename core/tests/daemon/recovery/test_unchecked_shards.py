@@ -1,0 +1,76 @@
+"""A slow node has a live shard that missed the writes of an epoch, and has yet to mark it stale. Nobody may use it."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from functools import partial
+
+import anyio
+import pytest
+
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.scrub.repair import Repairs
+from sheepdog.errors import SheepdogError
+from sheepdog.testing.kits.transport import until
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from ..data_plane import random_bytes
+from ..recovery_world import world
+from .test_returned_strips import TWO_ONE, make_store
+
+pytestmark = pytest.mark.anyio
+OLD, NEW = random_bytes(1, 512), random_bytes(2, 512)
+
+
+@asynccontextmanager
+async def unchecked(slow, *, coded=False):
+    """An object has moved to other nodes, was written there, and is back. Afterwards it must have that write."""
+    copies, policy = (3, TWO_ONE) if coded else (2, 0)
+    everybody = range(2 * copies)
+    async with world(2 * copies, make_store, copies=copies, factories=(sheepdog_redundancy(),), policy=policy) as w:
+        oid, go, aside = w.object_on(*range(copies), copies=copies), anyio.Event(), w.sheep[slow].recovery._aside
+        await w.sheep[0].objects.create(oid, 0, OLD)
+        check = aside.check
+
+        async def late(lifted):
+            await go.wait()
+            await check(lifted)
+
+        aside.check = late
+        await w.change(*everybody, storing=everybody[copies:])
+        await w.sheep[copies].objects.write(oid, 0, NEW)
+        await w.change(*everybody)
+        await until(lambda: sum(bool(plane.shards.gate) for plane in w.sheep) == 1, "the others to check")
+        yield w, oid
+        go.set()
+        await w.recovered()
+
+        assert [bytes(await plane.objects.read(oid, 0, 512)) == NEW for plane in w.sheep] == [True] * len(w.sheep)
+
+
+async def test_equal_stale_version():
+    """A node does not make its stale replica live because it equals that one."""
+    async with unchecked(1) as (w, oid):
+        await w.sheep[0].recovery.fetched(oid, REPLICA)
+
+
+@pytest.mark.parametrize("coded", [False, True])
+async def test_resync(coded):
+    """As the primary, the slow node neither copies its shard to the others nor computes theirs from it."""
+    async with unchecked(0, coded=coded) as (w, oid):
+        plane = w.sheep[0]
+        await result_of(plane.batcher, partial(plane.primary.settle, oid))
+
+
+async def test_scrub():
+    """The shard does not take part in a comparison, in which it would be the only one that is not missing."""
+    async with unchecked(0) as (w, oid):
+        plane = w.sheep[0]
+        repairs = Repairs(
+            plane.state, plane.primary, plane.shards, plane.placer, plane.peers, plane.executor, plane.batcher,
+            plane.dispatcher, plane.recovery, plane.gateway.striped,
+        )  # fmt: skip
+
+        with pytest.raises(SheepdogError):
+            await repairs.inspect(ShardKey(oid))
