@@ -3,6 +3,7 @@
 import hashlib
 import random
 from contextlib import suppress
+from dataclasses import replace
 from types import SimpleNamespace
 
 import anyio
@@ -245,6 +246,19 @@ async def test_the_timer_runs_one_step_of_a_reclaim_at_a_time(scene, monkeypatch
     plane.scrubber.tick()
 
     assert len(steps) == 2
+
+
+@pytest.mark.anyio
+async def test_last_pass_lies_in_the_future(scene):
+    """A clock that was years ahead during the last pass does not put off the next one for years."""
+    notes, now = ScrubNotes(), scene.plane(0).clock.time()
+    notes.state.started = notes.state.finished = now + 1e8
+    scrubber = replace(scene.scrubbers[0], _config=ScrubConfig(86400), _notes=notes)
+
+    with anyio.move_on_after(0.05):
+        await scrubber.run()
+
+    assert now < scrubber.status()["next"] < now + 2 * 86400
 
 
 @pytest.mark.anyio

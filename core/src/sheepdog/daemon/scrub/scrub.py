@@ -233,7 +233,9 @@ class Scrubber:
     def _idle_s(self) -> float:
         if not self._config.interval_s:
             return float("inf")
-        return max(1.0, self._due - self._clock.time())
+        now = self._clock.time()
+        self._due = min(self._due, now + 1.1 * max(FIRST_S, self._config.interval_s))  # the clock may have gone back
+        return max(1.0, self._due - now)
 
     def tick(self) -> None:
         """Called from a timer. The disks rest from the end of one step of a reclaim until the next call."""
