@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 from collections import Counter
+from functools import partial
 
 import anyio
 import pytest
@@ -22,7 +23,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store
 
 from ..data_plane import planes, random_bytes
-from .test_data_path_faults import answer_lost, intercept
+from .test_data_path_faults import answer_lost, intercept, wait_for
 
 pytestmark = pytest.mark.anyio
 MiB = 1 << 20
@@ -141,6 +142,22 @@ async def test_sources_that_differ(make_summed):
             (found,) = copies_of(sheep, target)
             with_half = expected()[:MiB] + b"half" + expected()[MiB + 4 :]
             assert found in (expected(), with_half)
+
+
+async def test_a_source_that_may_be_outdated(make_summed):
+    """No copy is made of a replica that its node has yet to check against an epoch."""
+    async with planes(1, make_summed, sheepdog_transport, copies=1) as (sheep,):
+        source, oid = await store_source([sheep], 0), data_oid(CHILD, 0)
+        asked = []
+        sheep.primary.shards.gate = lambda key: key.oid == source and not asked.append(key)
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(partial(sheep.objects.create, oid, 8192, NEW, cow_oid=source))
+            await wait_for(lambda: len(asked) > 2 or sheep.store.exists(ShardKey(oid)))
+            assert not sheep.store.exists(ShardKey(oid))
+            sheep.primary.shards.gate = None
+
+        assert copies_of([sheep], oid) == {expected()}
 
 
 async def test_a_corrupt_source(make_summed):

@@ -196,10 +196,10 @@ class Copying:
         else:
             key, source_key = ShardKey(oid, index), ShardKey(source, index)
             node = of_source.holders[index] if index < len(of_source.holders) else None
-        if node is None or (shards.gate is not None and shards.gate(key)):
+        epoch, ours, gate = self._state.epoch, node == self._state.me.id, shards.gate
+        if node is None or (gate is not None and (gate(key) or (ours and gate(source_key)))):
             done(Result.NETWORK_ERROR, None)
             return
-        epoch, ours = self._state.epoch, node == self._state.me.id
         shares = shards.creates_in_groups and placement.placed_as == of_source.placed_as
         shards.created(key)
         if shares and (summary or ours) and shards.try_share(key, source_key, placement.shard_bytes, summary):

@@ -217,7 +217,6 @@ class FileNotes(Notes):
         try:
             self._reserve.use(lambda: write_state_file(self._base, STATE_FILE, data))
         except OSError as error:
-            # Without it a later start searches more and trusts less, nothing else.
             logger.error("cannot write %s: %s", self._path, error.strerror)
 
     def recall(self) -> list[int]:
