@@ -23,9 +23,10 @@ from .programs import BenchmarkError, Checkout, hosts
 from .rows import CLASSIC_ROWS, FIO_ROWS, NVME_ROWS, S3_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
 from .s3 import s3_bucket
 
+CODED = ["-c", "2:1"]
 VOLUME_OPTIONS = {
     "encrypted volume": ["--encrypted"],
-    "erasure code 2:1": ["-c", "2:1"],
+    "erasure code 2:1": CODED,
     "write-back volume": ["--write-back"],
 }
 
@@ -51,14 +52,17 @@ class Bench:
         return {one.name + " (again)" * (index > 0 and one.name == checkouts[0].name): one
                 for index, one in enumerate(checkouts)}  # fmt: skip
 
-    def beside_ceph(self) -> dict[str, Volume]:
+    def beside_ceph(self, *, coded: bool = False) -> dict[str, Volume]:
         ceph.check_installed()
         directory = self.directory()
-        clusters = {
-            "Sheepdog": self.sheepdog(Checkout()),
-            "Ceph": ceph.Ceph(self.stack.enter_context(hosts(3)), directory, self.size_bytes),
+        ours, theirs = (
+            self.sheepdog(Checkout()),
+            ceph.Ceph(self.stack.enter_context(hosts(3)), directory, self.size_bytes),
+        )
+        return {
+            "Sheepdog": Volume(ours, "bench", self.size_bytes, CODED if coded else ()),
+            "Ceph": Volume(theirs, "bench", self.size_bytes, theirs.add_coded_pool() if coded else ()),
         }
-        return {name: Volume(cluster, "bench", self.size_bytes) for name, cluster in clusters.items()}
 
     def ceph(self) -> str:
         """Sheepdog beside Ceph RBD"""
@@ -68,9 +72,14 @@ class Bench:
         """long and shared loads beside Ceph RBD, or for the named checkouts"""
         return endurance.measure(self.of_checkouts() if self.checkouts else self.beside_ceph(), self.plan)
 
-    def of_checkouts(self, host_count: int = 3) -> dict[str, Volume]:
+    def erasure(self) -> str:
+        """a 2:1 volume beside an erasure-coded pool of Ceph, or for the named checkouts"""
+        volumes = self.of_checkouts(options=CODED) if self.checkouts else self.beside_ceph(coded=True)
+        return side_by_side(take_turns(volumes, self.plan))
+
+    def of_checkouts(self, host_count: int = 3, options: Sequence[str] = ()) -> dict[str, Volume]:
         return {
-            name: Volume(self.sheepdog(one, host_count=host_count), "bench", self.size_bytes)
+            name: Volume(self.sheepdog(one, host_count=host_count), "bench", self.size_bytes, options)
             for name, one in self.named_checkouts().items()
         }
 
@@ -174,6 +183,9 @@ class Subcommand:
 SUBCOMMANDS = {
     "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
     "endurance": Subcommand(Bench.endurance, endurance.ROWS, 1024, 10, takes_checkouts=True),
+    "erasure": Subcommand(
+        Bench.erasure, FIO_ROWS, 512, default_rows="w1,w16,r1,r16,mix16,w1m,r1m", takes_checkouts=True
+    ),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "clones": Subcommand(Bench.clones, FIO_ROWS, 1024, default_rows="snap,clone", takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
@@ -193,6 +205,7 @@ SUBCOMMANDS = {
 }
 PUBLISHED = (
     "ceph",
+    "erasure",
     "clones",
     "options",
     "nvme",

@@ -86,6 +86,13 @@ class Ceph(Cluster):
         self._tool("ceph", "osd", "pool", "create", "rbd", 32, 32, "replicated")
         self._tool("rbd", "pool", "init", "rbd")
 
+    def add_coded_pool(self) -> list[str]:
+        """Makes a 2:1 pool with Ceph's default stripe unit of 4 KiB. Returns the options of a volume that uses it."""
+        self._tool("ceph", "osd", "erasure-code-profile", "set", "coded", "k=2", "m=1", "crush-failure-domain=osd")
+        self._tool("ceph", "osd", "pool", "create", "coded", 32, 32, "erasure", "coded")
+        self._tool("ceph", "osd", "pool", "set", "coded", "allow_ec_overwrites", "true")
+        return ["--data-pool", "coded"]
+
     def _tool(self, program: str, *words: object) -> None:
         run(*self.network.command(0), program, "-c", self._config, *words)
 
