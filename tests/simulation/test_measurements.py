@@ -108,8 +108,8 @@ def test_load_and_freed_space_of_all() -> None:
         assert [load.durations.count for load in writes] == [0, 200]
         assert writes[1].bytes == 200 * BLOCK
         assert (progress[0].freeing, progress[0].freed[1]) == (1, 200)
-        assert progress[-2].freed[0] > 100
-        assert [state.freed[0] for state in progress[:-1]] == sorted(state.freed[0] for state in progress[:-1])
+        freed = [state.freed[0] for state in progress if state.freed[1]]  # the last step has no objects to count
+        assert freed[-1] > 100 and freed == sorted(freed)
         assert progress[-1].freed == (0, 0)
 
     simulate(2, scenario)
