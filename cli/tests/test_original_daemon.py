@@ -64,6 +64,7 @@ def lines(text):
     return [command.split() for command in text.replace("\n", "|").split("|") if command.strip()]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_classic_commands(tmp_path):
     """Each classic command succeeds, and a newer one is refused, without one opcode that the original lacks."""

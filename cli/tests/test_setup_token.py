@@ -13,6 +13,7 @@ from sheepdog_cli.sheep.setup.token import PREFIX, Token, _checksum
 TOKEN = Token("raft:10.0.0.1:7100,10.0.0.2:7100", ("10.0.0.1:7000", "[2001:db8::2]:7000"), "a secret")
 
 
+@pytest.mark.slow
 @given(st.builds(Token, st.text(), st.lists(st.text()).map(tuple), st.none() | st.text()))
 def test_round_trip(token: Token) -> None:
     """Everything comes through, in letters, digits, - and _ only, which no shell touches."""

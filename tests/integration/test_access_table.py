@@ -178,6 +178,7 @@ def result_of(stream, request):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.ADMINISTRATOR, Role.NODE])
 def test_opcodes(scene, role):
     """Each role gets through with exactly what the table says. An opcode that the table lacks must not be served."""
@@ -305,6 +306,7 @@ def test_audit_log(scene):
     assert "a\\u001b[2J\n  b" in log and "\x1b" not in log
 
 
+@pytest.mark.slow
 def test_names_on_a_terminal(scene):
     """A terminal gets no control character of a name, a tag or a message. JSON has the exact name."""
     name = "t\x1b]0;x\x07\r\n\u202e"

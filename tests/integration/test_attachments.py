@@ -54,6 +54,7 @@ def listed(cluster, *name):
     return json.loads(cluster.dog("vdi", "attachments", "--json", *name).stdout)
 
 
+@pytest.mark.slow
 def test_front_ends(cluster, call):
     """Open clients of every front end lose and regain write access, and can read all the time."""
     cluster.dog("vdi", "create", "disk", "8M")

@@ -32,6 +32,7 @@ def say(cluster, line, code=0):
     return (done.stdout + done.stderr).decode()
 
 
+@pytest.mark.slow
 def test_census(cluster):
     """All commands show the same count."""
     assert say(cluster, "cluster census") == "7 objects, all complete.\n"

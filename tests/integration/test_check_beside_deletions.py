@@ -22,6 +22,7 @@ def cluster(start_cluster):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 @pytest.mark.parametrize("event", ["deletion", "discard"])
 def test_freed_objects_are_not_lost(cluster, event, redundancy):

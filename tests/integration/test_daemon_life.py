@@ -152,6 +152,7 @@ def test_what_cannot_start_says_why(tmp_path: Path, options: tuple[str, ...], re
         assert reason in started.stderr.decode()
 
 
+@pytest.mark.slow
 def test_start_that_has_to_wait(tmp_path: Path) -> None:
     """When the start ends the sheep is a member. If it waits for others, only a terminal is told for whom."""
     with reserve_port() as first_port, reserve_port() as second_port:

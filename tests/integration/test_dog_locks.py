@@ -84,6 +84,7 @@ def target(cluster: SheepCluster, node: int) -> Iterator[Callable[..., int]]:
         yield lambda opcode, **fields: connection.request(opcode, flags=TGT, **fields).result
 
 
+@pytest.mark.slow
 def test_exclusive(cluster: SheepCluster) -> None:
     """The owner is listed through every node; nobody else gets the vdi, of either kind, through any node, until
     it is released; a second release is harmless."""

@@ -61,6 +61,7 @@ def flip_data(directory, block):
     raise AssertionError("the block is not stored")
 
 
+@pytest.mark.slow
 def test_one_node(fresh_cluster, tmp_path):
     """The export has the acknowledged writes. After damage, it is right outside the ranges that it names."""
     cluster = fresh_cluster(1, redundancy="1", thin=True)

@@ -139,6 +139,7 @@ def as_client(cluster, name):
     return Connection(cluster.address(), connect=secure(Credentials(str(path))))
 
 
+@pytest.mark.slow
 def test_encrypted_volumes_stay_so(cluster, secret):
     """A volume of release 1.1 has no record and gets one. ``write --encrypted`` outweighs a record. A client cannot
     change the header, and a volume that has lost it is not served as a plain one."""

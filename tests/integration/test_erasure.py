@@ -54,6 +54,7 @@ def kill(cluster: SheepCluster, *indexes: int) -> None:
 # ---- what is stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["2:1", "4:2", "2:4", "4:1"])
 def test_strips_on_disk(cluster, policy):
     """Every accepted D:P stores D+P strips of each object; the inode is replicated."""

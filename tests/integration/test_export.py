@@ -79,6 +79,7 @@ def test_raw(cluster, tmp_path):
     assert snapshots(cluster) == []
 
 
+@pytest.mark.slow
 @needs_qemu
 @pytest.mark.parametrize(
     ("ending", "kind"), [("qcow2", "qcow2"), ("vmdk", "vmdk"), ("vhdx", "vhdx"), ("vdi", "vdi"), ("vhd", "vpc")]
@@ -175,6 +176,7 @@ def test_files_that_exist(cluster, tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["disk.img", "link"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loop_devices", "qemu")
 @pytest.mark.parametrize("name", ["disk.img", "disk.qcow2"])
 def test_full_disk(cluster, tmp_path, name):
@@ -192,6 +194,7 @@ def test_full_disk(cluster, tmp_path, name):
     assert snapshots(cluster) == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loop_devices")
 def test_devices(cluster, tmp_path):
     """A disk gets the vdi, with zeros where it had something else."""

@@ -22,6 +22,7 @@ def cluster(start_cluster) -> SheepCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_maintenance(cluster: SheepCluster) -> None:
     """It shows in the list and in the health report, and a second host is refused with the reason."""
     one, other = cluster.address(1), cluster.address(2)

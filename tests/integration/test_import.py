@@ -117,6 +117,7 @@ def test_raw(cluster, tmp_path, name):
     assert in_use(cluster, name) == IN_USE
 
 
+@pytest.mark.slow
 @needs_qemu
 @pytest.mark.parametrize("kind", ["qcow2", "vmdk", "vhdx", "vdi", "vpc", "qcow"])
 def test_formats_of_qemu(cluster, raw, tmp_path, kind):

@@ -28,6 +28,7 @@ def labelled(cluster, *labels):
     return sorted(vdi["name"] for vdi in json.loads(out(cluster, "vdi", "list", "--json", *words)))
 
 
+@pytest.mark.slow
 def test_labels(cluster):
     """They are put on and taken off, choose volumes in listings and commands, and go with their volume."""
     out(cluster, "vdi", "create", "l1", "4M", "--label", "team=web", "--label", "prod")
@@ -172,6 +173,7 @@ def test_limits_that_make_no_sense(cluster, words, why):
     assert out(cluster, "vdi", "limit") == "No vdi has a limit.\n"
 
 
+@pytest.mark.slow
 def test_renaming(cluster):
     """Whoever has the volume open goes on, also through another sheep, which is told the former name; the new one means
     it with its snapshots."""

@@ -112,6 +112,7 @@ def test_a_text_is_never_a_list_of_characters(host):
     assert Scope(names="ab", redundancies="4:2") == Scope(names=frozenset(["ab"]), redundancies=("4:2",))
 
 
+@pytest.mark.slow
 def test_without_a_certificate(host):
     """A client on the socket returns there after a restart. One on the port is told what it lacks."""
     with pytest.raises(NotPermitted, match="certificate"), Client(host.address) as stranger:

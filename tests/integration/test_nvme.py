@@ -136,6 +136,7 @@ def test_secrets(cluster, api, call):
     paths(cluster, subsystem, 1, host=host)[0].close()
 
 
+@pytest.mark.slow
 def test_commands(cluster, tmp_path):
     """``dog nvme`` shows a target and manages secrets. It explains wrong use without repeating a secret."""
     subsystem, ours, theirs = attached(cluster, "shown", host=OTHER), ChapSecret(b"h" * 32), ChapSecret(b"c" * 32)

@@ -179,6 +179,7 @@ def files_of(cluster: SheepCluster) -> dict[str, bytes]:
     }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_built_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """A store of the format's description alone: a snapshot with a clone, of whose objects one has a ledger, a
     hypervolume of two leaves, a deleted volume. It lists, reads, checks and deletes as the numbers in it say."""

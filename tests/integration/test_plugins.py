@@ -291,6 +291,7 @@ BROKEN_COMMANDS = {
 }
 
 
+@pytest.mark.slow
 def test_broken_commands_do_no_harm(site: Site) -> None:
     """Each says what is wrong with it. The help, the other plugins and the built-in commands work all the same."""
     site.install("acme-greet", ("command", "greet", "acme_greet"), source=GREETING)

@@ -57,6 +57,7 @@ def test_snapshots_and_a_death(cluster):
     assert out(cluster, "vdi", "schedule", "list") == "Nothing is scheduled.\n"
 
 
+@pytest.mark.slow
 def test_commands(cluster):
     """The cluster runs dog; what fails is told by the health of the cluster, and the list."""
     out(cluster, "cluster", "schedule", "look", "vdi check web", "--every", "10s")

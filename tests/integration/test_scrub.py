@@ -115,6 +115,7 @@ def test_scrub_repairs(cluster: SheepCluster) -> None:
     assert "state idle" in raw, raw
 
 
+@pytest.mark.slow
 def test_all_copies_corrupt(cluster: SheepCluster) -> None:
     """Where no good copy is left that is said, clients get an error, and everything is kept for whoever can do more."""
     content, oids = disk(cluster, "lost", 4)

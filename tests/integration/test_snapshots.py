@@ -119,6 +119,7 @@ def test_two_clients_of_one_sheep_keep_their_tags(cluster: SheepCluster, own: bo
     assert [bytes(read(cluster, name, 0, 1, tag=tag)) for tag in ("early", "late")] == [b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:
     """A client with its vdi open writes four pieces per round; a snapshot taken after each round by another
     process holds exactly the rounds before it, and the client goes on without reopening."""
@@ -194,6 +195,7 @@ def test_live_snapshots_under_a_full_queue(cluster: SheepCluster) -> None:
         assert data == done[index].to_bytes(8, "little") * (MiB // 8), f"object {index}"
 
 
+@pytest.mark.slow
 def test_clones(cluster: SheepCluster) -> None:
     """A clone has its own name, the flag c and shares data; writes to either side do not show on the other; one
     with -n has no parent; one with -P owns everything; clones of a clone's snapshot work; the end of the source harms

@@ -68,6 +68,7 @@ def label(cluster, index):
     return HostNames({cluster.address(index): HOSTNAME}).node(cluster.address(index))
 
 
+@pytest.mark.slow
 def test_load(cluster):
     """Both commands attribute a guest's writes to its volume and its gateway, and leave an idle volume out."""
     stop, seen = threading.Event(), {}

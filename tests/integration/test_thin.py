@@ -74,6 +74,7 @@ def cluster(start_cluster):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("redundancy", "stored_per_block"), [("2", 2), ("2:1", 3)])
 def test_space_follows_the_writes(cluster, redundancy, stored_per_block):
     """Scattered writes take their blocks, before and after a snapshot, and deleting gives the space back."""
@@ -112,6 +113,7 @@ def test_deleting_a_snapshot_frees_its_own_blocks(cluster):
     check(cluster, "middle", contents)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("-P",), ("-P", "-n")], ids=["clone", "copy"])
 def test_a_preallocated_clone_has_all_its_space(cluster, words):
     """This includes the unwritten blocks of objects that it copies."""
@@ -175,6 +177,7 @@ def test_the_scrub_repairs_a_shared_block(cluster):
     check(cluster, "rotten", contents, node=holder)
 
 
+@pytest.mark.slow
 def test_a_returning_host_fetches_only_the_changes(fresh_cluster):
     """This includes objects that a snapshot has created meanwhile."""
     cluster = fresh_cluster(3, redundancy="3", thin=True)

@@ -25,6 +25,7 @@ def modes(cluster, name):
     return [volume["cache"] for volume in json.loads(cluster.dog("vdi", "list", name, "--json").stdout)]
 
 
+@pytest.mark.slow
 def test_mode(cluster):
     """The mode follows the volume through snapshots, rollbacks and renames, and goes with it."""
     dog = cluster.dog
@@ -60,6 +61,7 @@ def test_refusals(cluster):
     assert (modes(cluster, "coded"), modes(cluster, "other")) == (["write-through"], [])
 
 
+@pytest.mark.slow
 def test_flushed_writes_survive_a_crash(cluster):
     """All sheep are killed with cached writes. Flushed ones are there, and the replicas agree."""
     cluster.dog("vdi", "create", "--write-back", "disk", "16M")

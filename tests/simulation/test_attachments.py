@@ -204,6 +204,7 @@ def test_the_host_of_the_client_counts():
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "renamed"])
 @pytest.mark.parametrize("setup", ["classic", "init"])
 def test_total_outage(renamed, setup):

@@ -73,6 +73,7 @@ def test_a_vm_state_that_was_never_written(size, objects):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("redundancy", "fatal"), [("3", 3), ("4:1", 2)])
 def test_shared_objects(redundancy, fatal):
     """An object counts once in the total and once for each volume that refers to it, also in the trash."""
@@ -180,6 +181,7 @@ def test_two_shards_on_one_node_are_degraded():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_no_false_alarm_under_load():
     """Guests create and free objects, and volumes come and go, but no census finds a fault."""
 
@@ -240,6 +242,7 @@ async def moved_template(simulation):
     return manager
 
 
+@pytest.mark.slow
 def test_drain_goes_by_the_objects():
     """The drain names the clone that is in the way, and is admitted when that has been flattened."""
 
@@ -257,6 +260,7 @@ def test_drain_goes_by_the_objects():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_old_member(monkeypatch):
     """Without a count the cluster is still healthy, and a drain still minds the objects of deleted volumes."""
     serve = Censuses.serve

@@ -94,6 +94,7 @@ class Clone:
             assert same, f"stale data in object {first // MiB}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_busy_objects_move(redundancy):
     """Objects begin on the template's nodes. The first one and the busy one move, and leave nothing behind."""
@@ -112,6 +113,7 @@ def test_busy_objects_move(redundancy):
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_generations_and_clones_of_clones(monkeypatch):
     """Each copy is placed like its source, also after all hosts have lost power and their lists of volumes."""
 
@@ -137,6 +139,7 @@ def test_generations_and_clones_of_clones(monkeypatch):
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_overlays_outlive_their_makers():
     """They need neither the template nor the generation that made them, and go with the last volume that uses them."""
 
@@ -178,6 +181,7 @@ def test_discards_free_an_overlay():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["flatten", "move"])
 def test_reshaping_under_a_guest(job):
     """The volume ends without overlays, and its snapshot keeps them."""
@@ -275,6 +279,7 @@ def test_a_classic_reader_follows_a_move():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlaid", [True, False], ids=["overlay is there", "overlay is new"])
 def test_a_slow_classic_writer(overlaid):
     """A guest writes between the client's copy and its map write. No acknowledged write of either is lost."""

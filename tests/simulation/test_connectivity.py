@@ -37,6 +37,7 @@ async def health(node):
     return await node.sheep.control.overview.look()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "broken", "staying"),
     [

@@ -242,6 +242,7 @@ async def outage_in(simulation, monkeypatch, operation, writes=0):
     return api(simulation, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["clone", "deletion"])
 def test_the_base_of_an_unfinished_clone_changes(monkeypatch, first):
     """After an outage only its inode says that the clone is not counted, and no lookup of another name reads that."""

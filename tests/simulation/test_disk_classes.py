@@ -71,6 +71,7 @@ class ClassSite(Site):
         await self.simulation.settled()
 
 
+@pytest.mark.slow
 def test_snapshots_and_clones_inherit_the_class(monkeypatch):
     """Only the first volume of a class starts an epoch. The inodes alone remember the class through an outage."""
 

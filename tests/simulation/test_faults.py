@@ -236,6 +236,7 @@ def test_batch_that_ends_too_early(monkeypatch):
             simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES), setup="classic")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds()[:2])
 def test_power_failure_of_all(seed):
     """With durable writes, what was acknowledged survives a power failure of every node at once."""
@@ -260,6 +261,7 @@ def test_power_failure_of_all(seed):
     simulate(seed, scenario, nosync=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds()[:2])
 def test_flush_that_fails(seed):
     """A disk that could not write something once is taken out, and what it lost comes from the others."""

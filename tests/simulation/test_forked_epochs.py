@@ -28,6 +28,7 @@ async def cut_off(scene, epochs=1):
     assert scene.sheep(2).state.epoch == last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [(2, 1, 0), (1, 2, 0), (2, 0)], ids=str)
 @pytest.mark.parametrize(("epochs", "skew_s"), [(1, 3600), (2, 0)], ids=["wrong clock", "higher number"])
 def test_the_continued_history_counts(order, epochs, skew_s):

@@ -70,6 +70,7 @@ def fail_over_during(fault, seed, *, policy=0):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [isolated, lagging])
 def test_failover(fault):
     """The volume stays as it was when the activation returned, and the former path learns that it has lost."""

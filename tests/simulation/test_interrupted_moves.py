@@ -23,6 +23,7 @@ async def cluster(simulation, hosts=3):
     return volume
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovering", [False, True])
 def test_move_after_a_shutdown(monkeypatch, recovering):
     """The epoch is clean again, which a move waits for, also if only some nodes had finished their recovery."""

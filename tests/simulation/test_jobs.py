@@ -81,6 +81,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ENDS)
 def test_a_move_that_does_not_finish_is_no_success(monkeypatch, reason):
     """Also if the leader dies at that moment."""
@@ -140,6 +141,7 @@ def test_an_exception_fails_the_job_and_not_the_node(monkeypatch, kind):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_job_that_waits_says_why_and_is_stuck_at_last(monkeypatch):
     """Health reports an obstacle that lasts."""
     hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
@@ -178,6 +180,7 @@ def test_a_drain_is_a_job():
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["resumed", "after a day"])
 def test_a_cancelled_deletion_is_postponed(monkeypatch, how):
     """It frees nothing, also after an outage, until the operator resumes it or a day has passed."""

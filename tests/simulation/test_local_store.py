@@ -134,6 +134,7 @@ def test_scrub_reports_shards_that_do_not_fit(machines):
     simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])
 
 
+@pytest.mark.slow
 def test_writes_all_over_a_large_volume(machines):
     """The nodes save checksums early when a guest changes more objects in a period than memory has room for."""
 

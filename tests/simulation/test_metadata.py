@@ -185,6 +185,7 @@ def test_a_host_that_cannot_store_is_not_relied_on(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[: len(data) // 2], lambda data: data[::-1]])
 def test_a_damaged_file_costs_only_its_node(damage):
     """The first host has it, so the cluster starts with a copy that takes several broadcasts."""
@@ -309,6 +310,7 @@ def test_migration_with_an_absent_host():
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second_outage", [False, True])
 def test_migration_that_only_one_host_has_stored(monkeypatch, second_outage):
     """The others continue without it and make changes. Its return brings the feature, and undoes none of them."""

@@ -101,6 +101,7 @@ def test_work_is_refused_without_room(stores):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [("2", "3"), ("3", "2:1"), ("2:1", "3")])
 def test_move_pauses_and_is_cancelled(stores, before, after):
     """A move stores no data on crowded disks, and its cancellation ends although the disks are full by then."""
@@ -161,6 +162,7 @@ def test_flattening_pauses_and_is_cancelled(stores):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_read_while_the_new_nodes_are_full(stores, redundancy):
     """Objects that cannot come to the nodes where they belong are read from where they are. Writes to them fail."""

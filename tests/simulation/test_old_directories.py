@@ -40,6 +40,7 @@ def test_old_copy_is_rebuilt(end, policy, order):
     simulate(1, scenario, redundancies=[sheepdog_redundancy()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_crash_makes_no_directory_old(seed):
     """Whenever the hosts crash, each has the generation that the others remember, or a later one."""

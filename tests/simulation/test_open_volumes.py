@@ -177,6 +177,7 @@ def test_what_a_node_has_missed(what, setup):
     simulate(1, scenario, setup=setup)
 
 
+@pytest.mark.slow
 def test_change_of_a_client_that_gave_up():
     """It waited for the block map while its sheep was cut off, and its client went on elsewhere. It is not applied."""
 
@@ -281,6 +282,7 @@ def test_a_shielded_call_ends_with_its_sheep(call):
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [BLOCK, MiB], ids=["block", "object"])
 def test_zeros_through_a_sheep_that_is_cut_off(length):
     """Its map still shows a hole where the guest has written through another sheep. It writes the zeros anyway."""

@@ -233,6 +233,7 @@ def test_old_replicas_stay_if_a_shard_was_never_staged(monkeypatch):
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_refusals_and_waiting():
     """What cannot work is refused at once, a job says why it waits, and a deletion removes what was staged."""
 

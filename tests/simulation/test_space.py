@@ -61,6 +61,7 @@ async def history(simulation, copies, policy=0):
 HISTORY = {("disk", 1): (4, 1), ("disk", 2): (6, 2), ("disk", 3): (6, 0), ("disk", 0): (7, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "unit"), [(0, BLOCK), (0x11, 2 * BLOCK)], ids=["3", "2:1"])
 def test_snapshots_and_a_clone(policy, unit):
     """Every node reports the same figures, and deleting a snapshot frees its exclusive bytes.
@@ -99,6 +100,7 @@ def test_snapshots_and_a_clone(policy, unit):
     simulate(1, scenario, redundancies=(sheepdog_redundancy(),))
 
 
+@pytest.mark.slow
 def test_silent_and_dead_nodes():
     """Another replica stands in for a silent node. If there may be none, the figures are unknown."""
 

@@ -161,6 +161,7 @@ def test_node_that_dies_before_it_has_checked_its_last_epoch(monkeypatch):
     simulate(1, scenario, setup="init")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [True, False])
 def test_node_that_leaves_before_it_has_checked_two_epochs(monkeypatch, killed):
     """Its replicas belonged to it in its last epoch, but have missed writes in the one before."""
@@ -201,6 +202,7 @@ def test_check_is_noted_before_the_gate_opens(monkeypatch):
     simulate(1, scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_all_nodes_die_before_returned_ones_have_checked_their_stores(monkeypatch):
     """What these have written since their return is not taken for older than their absence."""
     check = aside.Aside.check
@@ -241,6 +243,7 @@ async def lower_unchecked(simulation, monkeypatch):
     return disk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["the count is raised", "a node stays down"])
 def test_all_nodes_die_after_a_volume_got_fewer_replicas(monkeypatch, cause):
     """Surplus replicas that are needed again after the restart are not taken for current ones."""

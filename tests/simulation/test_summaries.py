@@ -332,6 +332,7 @@ async def coded_absence(simulation, asked):
     return read, set(changed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: changes are ignored"])
 def test_shards_that_come_back(monkeypatch, planted):
     """The other nodes take back the erasure-coded shards that they had handed over, and read only the changed ones."""
@@ -369,6 +370,7 @@ def test_fewest_replicas_first(monkeypatch):
     simulate(1, scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_work_does_not_grow_with_the_objects(retired, monkeypatch):
     """With ten times the objects, an absence sends the same bytes, and a join sends few questions for each batch."""
     asked, answer, serve = Counter(), Censuses._answer, VersionServer.serve

@@ -175,6 +175,7 @@ def test_tenants_do_not_fill_each_others_scope():
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 @SCOPES
 def test_schedules_and_flattening(where):
     """A tenant's schedule keeps to its volumes and its quota, beside the operator's, and stops with its token."""

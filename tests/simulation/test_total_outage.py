@@ -58,6 +58,7 @@ def run(scenario, seed=1, **options):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()], **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "policy", "back"), [(3, 0, 2), (3, POLICY_2_1, 2), (5, 0, 3)])
 def test_continues_after_the_grace_period(hosts, policy, back):
     """Hosts that have everything wait for the grace period and say so, then serve; the others catch up later."""
@@ -109,6 +110,7 @@ def test_outage_in_the_middle_of_writes(policy, seed):
     run(scenario, seed, nosync=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "policy", "volume_copies", "back", "words"),
     [
@@ -130,6 +132,7 @@ def test_waits_for_data(hosts, policy, volume_copies, back, words):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zones", "continues"), [((0, 1, 2, 3, 3), True), ((0, 1, 2, 2, 3), False)])
 def test_zones_count(monkeypatch, zones, continues):
     """Two absent hosts take one of two copies at most if they are in the same zone."""
@@ -152,6 +155,7 @@ def test_zones_count(monkeypatch, zones, continues):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finished", [True, False])
 def test_recovery_that_had_not_finished(finished):
     """A host that was lost earlier still counts as absent until its objects have been copied."""
@@ -231,6 +235,7 @@ def test_old_copy_is_no_witness():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["shutdown", "crash"])
 def test_external_coordination_service(voters, end):
     """If a host can continue alone, only a shutdown proves that it has not."""
@@ -284,6 +289,7 @@ def test_rename_before_the_outage(monkeypatch, absent):
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [(2, 1, 0), (2, 0), (1, 2, 0)], ids=str)
 def test_epoch_that_only_the_absent_host_logged(order):
     """The others continue under the same number. After the next outage their epoch counts, whoever starts first."""
@@ -309,6 +315,7 @@ def test_epoch_that_only_the_absent_host_logged(order):
     run(scenario, nosync=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("back", "continues"), [((0, 3, 4), False), ((0, 1, 4), True)])
 def test_only_voters_make_the_majority(monkeypatch, voters, back, continues):
     """Two of three voters may have continued without all other hosts, however many these are."""
@@ -331,6 +338,7 @@ def test_only_voters_make_the_majority(monkeypatch, voters, back, continues):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [True, False], ids=["stopped", "crashed"])
 def test_return_that_the_outage_cuts_off(stopped):
     """A returning host has voted for the later epochs of the absent one, but has not logged any of them yet."""

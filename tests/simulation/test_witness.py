@@ -39,6 +39,7 @@ async def read(simulation, number):
             return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("pause_s", [0, 30])
 def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, pause_s):
@@ -64,6 +65,7 @@ def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, p
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_power_cut_right_after_the_first_lone_write(monkeypatch):
     """The witness is slow to hear that a host has left. The write waits for it, so that it knows after the outage."""
 

@@ -93,6 +93,7 @@ def run(scenario, seed=1, **how):
     simulate(seed, with_disk, nosync=False, redundancies=[sheepdog_redundancy()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flusher", "found"), [(None, 0), ("guest", 1), ("other", 1)])
 def test_flush(flusher, found):
     """Writes are cached until a flush, through whichever sheep."""
@@ -157,6 +158,7 @@ def test_replica_loses_power_before_the_flush(lost, away_s):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True])
 def test_all_replicas_lose_power(back):
     """The next flush fails, once, whether or not the replicas have returned."""
@@ -176,6 +178,7 @@ def test_all_replicas_lose_power(back):
     run(scenario, copies=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["abandon", "stop_waiting"])
 def test_a_loss_outlasts_a_flush_whose_client_has_gone(leave):
     """The client reconnects and repeats the flush, which fails too."""
@@ -194,6 +197,7 @@ def test_a_loss_outlasts_a_flush_whose_client_has_gone(leave):
     run(scenario, copies=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_cluster_stops(crash):
     """After a stop, a replica that lost power may win the resync, so the flush fails. A stop alone does no harm."""
@@ -292,6 +296,7 @@ def test_erasure_coded_writes_stay_durable():
     run(scenario, policy=0x11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "flush", "found"), [(Flag.CACHE, False, 0), (Flag.CACHE, True, 1), (0, False, 1)])
 def test_classic_protocol(flags, flush, found):
     """Only writes with the flag CACHE are cached, and FLUSH_VDI makes them durable."""

@@ -42,6 +42,7 @@ def test_periods_without_one_do_not_count():
     assert Retention(daily=3).kept(taken) == set(taken)
 
 
+@pytest.mark.slow
 def test_step_by_step():
     """What is kept when old ones go after each new one is what would be kept of all."""
     retention = Retention(hourly=24, daily=30, weekly=8, monthly=12)

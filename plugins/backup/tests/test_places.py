@@ -80,6 +80,7 @@ def test_shares(tmp_path, monkeypatch):
     assert place.read("a") == b"one"
 
 
+@pytest.mark.slow
 def test_encrypted(place):
     """Nothing in it tells content or names, and only a passphrase opens it, which can be exchanged."""
     vault = open_vault(place, lambda: b"first", create=True)

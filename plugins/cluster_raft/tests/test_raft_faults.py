@@ -112,6 +112,7 @@ async def test_early_return(voters):
         assert_sound(first.seen)
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_all_return(voters):
     """After all members died at once nobody is left to report them; they come back all the same."""
@@ -130,6 +131,7 @@ async def test_all_return(voters):
 # -- voters --
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_members_that_vote(tmp_path, ports):
     """Three sheep are all there is: the leader is killed, the others go on, and it comes back with its log."""

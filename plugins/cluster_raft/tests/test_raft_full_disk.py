@@ -110,6 +110,7 @@ def same_log(voters):
     return next(iter(voters.servers.values())).mark[0]
 
 
+@pytest.mark.slow
 def test_voters_go_on(disk, make_voters):
     """Voters store several times what they reserved, catch up from a snapshot, and restart, all on a full disk."""
     voters = make_voters(disk.path / "voters")

@@ -92,6 +92,7 @@ def herd(tmp_path, ports):
     return herd
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("which", ["leader", "other"])
 async def test_replace_a_living_voter(herd, which):
@@ -244,6 +245,7 @@ async def test_two_at_once(herd):
         assert_one_order(members, b"mark")
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("newcomer", ["connects", "is connected to"])
 @pytest.mark.parametrize("role", ["voter", "follower"])

@@ -171,6 +171,7 @@ def test_the_keeper_does_not_make_a_bucket_look_full(monkeypatch):
     assert at_every_call(scenario) > 10
 
 
+@pytest.mark.slow
 def test_more_parts_than_the_log_holds(monkeypatch, caplog):
     """A completion that removes them all at once leaves an index that another sheep need not build anew."""
     shrink(monkeypatch)

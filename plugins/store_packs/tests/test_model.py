@@ -347,6 +347,7 @@ class World:
         self.store.upkeep()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_only_referenced_blocks_take_space(tmp_path, monkeypatch, seed):
     """After the background pass, the packs hold each block that a shard names once, and nothing else."""
@@ -394,12 +395,14 @@ def lose_power(tmp_path, monkeypatch, seed, steps=150):
     world.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_power_loss(tmp_path, monkeypatch, seed):
     """Whatever was durable stays, and no block shows bytes that it never had. Each restart moves shards as well."""
     lose_power(tmp_path, monkeypatch, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disks", [1, 2])
 def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     """The same holds where most creations are of new replicas, which the event loop makes by itself."""
@@ -413,6 +416,7 @@ def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     assert world.inline["create"] > 5 and world.inline["share"] > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("logged", [False, True])
 def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, logged):
     """The same holds where batches of removals leave their slots to later steps, and no slot is left at the end."""
@@ -444,6 +448,7 @@ def lose_power_in_merges(tmp_path, monkeypatch, seed):
     return len(merges)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_power_loss_with_merges(tmp_path, monkeypatch, seed):
     """The same holds where the background pass often merges layers."""

@@ -173,6 +173,7 @@ def test_a_crowded_filter_is_replaced(monkeypatch, tmp_path):
     assert not any(store.lacks(key(1, index)) for index in range(400))
 
 
+@pytest.mark.slow
 def test_every_durable_change_has_a_durable_mark(tmp_path):
     """After each commit, its objects' marks have been flushed, or a replay finds the objects at the end of the log."""
     node, chance = Node(tmp_path / "node", log_bytes=1 << 20), random.Random(0)

@@ -181,6 +181,7 @@ async def test_nothing_flushed_is_lost(tmp_path, ports, disk):
     assert await power_goes(tmp_path, ports, 1, COPIES, writers=FlushingWriters(), **disk) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [TWO_ONE, FOUR_TWO], ids=["2:1", "4:2"])
 async def test_large_changes(tmp_path, ports, policy, monkeypatch):
     """The same for changes of which only the old bytes are logged, as it is done with large ones."""
@@ -188,6 +189,7 @@ async def test_large_changes(tmp_path, ports, policy, monkeypatch):
     assert await power_goes(tmp_path, ports, 5, policy) == []
 
 
+@pytest.mark.slow
 async def test_without_a_log_there_is_the_hole(tmp_path, ports):
     """What the log of strips is for: without it, a stripe that was being changed is garbage when a disk is lost."""
     wrong = []

@@ -171,6 +171,7 @@ def check(sheep, now, before):
         assert sheep.get(key) == content, f"{key}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("journal", [False, True], ids=["log", "journal"])
 @pytest.mark.parametrize(("make_store", "seed"), [(plain, 0), (plain, 1), (tree, 2)], ids=["plain", "plain2", "tree"])
 def test_power_loss(tmp_path, monkeypatch, make_store, journal, seed):
