@@ -8,7 +8,7 @@ import pytest
 
 from sheepdog.errors import StoreDamaged
 from sheepdog.testing.kits.store import get
-from sheepdog_store_packs import reclaim
+from sheepdog_store_packs import disk, reclaim
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.reclaim import Reclaimer
@@ -44,6 +44,19 @@ def reclaim_all(store):
     for _ in range(10):
         store.reclaim()
     assert not store.reclaim_wanted
+
+
+def test_many_new_shards_are_committed_in_the_background(store, calls, monkeypatch):
+    """The commit begins before a writer has to wait for it."""
+    monkeypatch.setattr(disk, "PENDING_MANY", 10)
+    for index in range(10):
+        assert not store.reclaim_wanted
+        create(store, key(2, index), b"b" * BLOCK)
+    assert store.reclaim_wanted and store.ready(key(2)) and not calls
+
+    reclaim_all(store)
+
+    assert calls["commit"] == 1
 
 
 def test_large_batches_are_freed_in_steps(store, calls, tmp_path):

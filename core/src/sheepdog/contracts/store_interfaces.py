@@ -251,7 +251,7 @@ class OrderedCommits(BlockSharing, SelfChecking):
 
     @abstractmethod
     def reclaim(self) -> None:
-        """Frees some of the space of replaced and removed shards, in well under a second. One call at a time."""
+        """Does up to a second of background work, such as freeing the space of removed shards. One call at a time."""
 
     @abstractmethod
     def replaying(self) -> AbstractContextManager[None]:

@@ -40,7 +40,8 @@ from sheepdog_store_packs.sums import SumRecords
 
 CACHE_BYTES = 32 << 20
 """For the layouts of one disk. That covers about 75 GiB of objects in use."""
-PENDING_MAX = 2048  # changed layouts; with more, the next change commits
+PENDING_MANY = 1024  # changed layouts; so many are committed in the background
+PENDING_MAX = 4096  # with more, every change waits for a commit
 LOCKS = 256
 HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
 
@@ -408,6 +409,11 @@ class PackDisk:
     def backlog(self) -> bool:
         """A commit is due, whether or not anybody waits for one, or the disk waits for its repair."""
         return len(self._shards) >= PENDING_MAX or bool(self.alarm.reason)
+
+    @property
+    def commit_wanted(self) -> bool:
+        """A commit should begin, before ``backlog`` makes the writers wait for one."""
+        return len(self._shards) >= PENDING_MANY and not self.alarm.reason
 
     def is_pending(self, name: Name) -> bool:
         return name in self._shards

@@ -116,14 +116,16 @@ class Reclaimer:
     @property
     def wanted(self) -> bool:
         """Whether ``step`` has anything to do."""
-        return len(self._soon) >= SOON_MAX or self._postponed or self._stepped > 0
+        return len(self._soon) >= SOON_MAX or self._postponed or self._stepped > 0 or self._disk.commit_wanted
 
     def step(self) -> None:
-        """Runs what has collected, and frees some of what is postponed. One call at a time.
+        """Commits and runs what has collected, and frees some of what is postponed. One call at a time.
 
         A family has the number of its first serial, so this order is about that of the slots, and most of them are
         freed together with their neighbours. After an error the round ends, and ``run_due`` finds the rest.
         """
+        if self._disk.commit_wanted:
+            self._disk.commit()
         self._run_collected()
         if self._postponed or self._stepped:
             after, self._stepped = self._stepped, 0
