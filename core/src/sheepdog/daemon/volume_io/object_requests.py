@@ -123,7 +123,7 @@ class Waiting:
 
 
 class Delayed(Waiting):
-    """A change that waits for the volume's lock or for its I/O limit."""
+    """A change that waits for the volume's lock, its I/O limit or its other large writes."""
 
     __slots__ = ("_start",)
 

@@ -26,6 +26,7 @@ from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
+from sheepdog.daemon.volume_io.large_writes import LARGE_BYTES, LargeWrites, SmallRequests
 from sheepdog.daemon.volume_io.object_io import ObjectIO
 from sheepdog.daemon.volume_io.object_requests import Delayed
 from sheepdog.daemon.volume_io.throttles import Throttle, Waiter
@@ -49,13 +50,16 @@ LOCK_PATIENCE_S = 30.0  # of a write to a volume that another sheep has locked: 
 class SharedVolume:
     """One device and all its opens."""
 
-    __slots__ = ("block_locks", "claimed", "device", "key", "name", "throttle", "users")
+    __slots__ = ("block_locks", "claimed", "device", "key", "large_writes", "name", "throttle", "users")
 
-    def __init__(self, device: BlockDevice, name: bytes, key: bytes | int, throttle: Throttle | None) -> None:
+    def __init__(
+        self, device: BlockDevice, name: bytes, key: bytes | int, throttle: Throttle | None, small: SmallRequests
+    ) -> None:
         """:param key: the name of a working volume, the number of a snapshot."""
         self.key = key
         self.device = device
         self.throttle = throttle
+        self.large_writes = LargeWrites(device, small)
         self.name = name
         self.users: list[OpenVolume] = []
         self.block_locks = CipherBlockLocks()  # for volumes that are encrypted
@@ -93,6 +97,7 @@ class GatewayVolumes(VolumeListener):
         self._opened: dict[bytes | int, SharedVolume] = {}
         self._open_locks: dict[bytes | int, tuple[anyio.Lock, int]] = {}
         self._throttle_of = throttle_of
+        self._small = SmallRequests()
         self.may_write = may_write
         self._on_deleted = on_deleted
 
@@ -143,7 +148,7 @@ class GatewayVolumes(VolumeListener):
                 device = BlockDevice(self._io, self._control, self.spawn, vid, snapshot=snapshot is not None)
                 throttle = self._throttle_of(encoded) if snapshot is None else None
                 # It must hear what happens while it is read.
-                opened = self._opened[key] = SharedVolume(device, encoded, key, throttle)
+                opened = self._opened[key] = SharedVolume(device, encoded, key, throttle, self._small)
             volume = OpenVolume(self, opened, read_only, user or UNNAMED)
             try:
                 if snapshot is None and not opened.users:
@@ -403,6 +408,7 @@ class OpenVolume:
         self._volumes = volumes
         self._stats = volumes.stats
         self._device = shared.device
+        self._large = shared.large_writes
         self._closed = False
         self._client = VolumeClient(shared.device)
 
@@ -411,13 +417,18 @@ class OpenVolume:
         self.info = info_of(self._device.header)
 
     def read(self, offset: int, length: int, done: Done) -> None:
+        if length < LARGE_BYTES:
+            self._large.note_small()
         done = self._timed(loads.READ, length, done)
         self._admit(offset, length, done, partial(self._device.read, offset, length, done), change=False)
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         length = len(data)
+        if length < LARGE_BYTES:
+            self._large.note_small()
+        write = self._device.write if length < LARGE_BYTES else self._large.write
         done = self._timed(loads.WRITE, length, done)
-        self._admit(offset, length, done, partial(self._device.write, offset, data, done, self._client))
+        self._admit(offset, length, done, partial(write, offset, data, done, self._client))
 
     def discard(self, offset: int, length: int, done: Done) -> None:
         done = self._timed(loads.DISCARD, length, done)
