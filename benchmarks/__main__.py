@@ -205,6 +205,7 @@ SUBCOMMANDS = {
 }
 PUBLISHED = (
     "ceph",
+    "endurance",
     "erasure",
     "clones",
     "options",
