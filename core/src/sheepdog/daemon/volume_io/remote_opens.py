@@ -97,7 +97,7 @@ class RemoteOpens:
             volumes = self._stored if request.copies & AS_STORED else self._volumes
             read_only = bool(request.copies & READ_ONLY)
             start = partial(volumes.open, snapshot=snapshot, read_only=read_only, user=user)
-            volume = await (self._reopen(request.cow_oid, start, bool(snapshot)) if request.cow_oid else start(name))
+            volume = await (self._reopen(vid, name, start, bool(snapshot)) if (vid := request.cow_oid) else start(name))
             if volume.info.encrypted and not _is_private(connection.channel):
                 await _close(volume)
                 raise KeyMissing(f"volume {name} is encrypted, and is served only on this host or over TLS")
@@ -115,16 +115,14 @@ class RemoteOpens:
         volume.identify_client(connection.channel.remote, connection.channel.local)
         self._tell(connection, request, self._last, volume)
 
-    async def _reopen(self, vid: int, start: Callable[[str], Awaitable[Volume]], snapshot: bool) -> Volume:
+    async def _reopen(self, vid: int, name: str, start: Callable[[str], Awaitable[Volume]], snapshot: bool) -> Volume:
         """Opens what the client has open as ``vid``, also if another volume has taken its name.
 
         :raises VdiNotFound: it was deleted or rolled back.
         """
         present = self._control.present
         known = self._state.vdis.get(now := vid if snapshot else await present(vid))
-        if known is None or known.deleted:
-            raise VdiNotFound(f"vid={vid:x} was deleted")
-        volume = await start(decode_name(known.name))
+        volume = await start(decode_name(known.name) if known is not None and known.name else name)
         try:
             if volume.info.vid != now and (snapshot or await present(vid) != await present(volume.info.vid)):
                 raise VdiNotFound(f"another volume has replaced vid={vid:x}")
