@@ -24,7 +24,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import INDEX_MASK, inode_oid
 from sheepdog.model.inode import NAME_BYTES, name_field
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import OF_VOLUMES, RENAMED, RENAMING, Change
+from sheepdog.model.settings import CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
 from sheepdog.toolkit.refusals import expect_vid
 from sheepdog.toolkit.volume_info import decode_name, encode_name
@@ -33,6 +33,7 @@ from sheepdog.wire import commands
 logger = logging.getLogger(__name__)
 
 RENAME = "vdi.renamed"
+_OF_CREATIONS = (IDENTITY, LABELS, LIMIT, CACHE, INCOMPLETE)
 
 
 class Renames:
@@ -73,7 +74,7 @@ class Renames:
             for known_vid in self._called(name):
                 await vdis.header(known_vid)  # an inode that cannot be read cannot be written either
             # An interrupted creation leaves settings without a volume. With its note, a repetition would replace ours.
-            left = [Change(one, target, None) for one in OF_VOLUMES if vdis.settings.text(one, target) is not None]
+            left = [Change(one, target, None) for one in _OF_CREATIONS if vdis.settings.text(one, target) is not None]
             await vdis.settings.change([*left, Change(RENAMING, name, decode_name(target))])
             await self._carry_out(lock, name, target)
         await vdis.barrier.wait()
