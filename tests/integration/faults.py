@@ -48,7 +48,7 @@ class Scene:
         """These sheep run again and everybody agrees on the members."""
         for index in indexes:
             self.cluster.restart(index, wait=False)
-        self.cluster.wait_members()
+        self.cluster.wait_members(timeout_s=120)  # on a busy machine, a first attempt to join can time out
 
     def kill_together(self, indexes: Sequence[int]) -> None:
         """All get SIGKILL before one of them is waited for."""

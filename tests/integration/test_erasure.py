@@ -318,9 +318,10 @@ def test_below_data_nodes(fresh_cluster):
 
 
 @pytest.mark.slow
-def test_shutdown_and_restart(fresh_cluster):
+def test_shutdown_and_restart(fresh_cluster, tmp_path):
     """Three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
-    cluster = fresh_cluster(14, store="plain", redundancy="8:4", start_s=90, **LIGHT)
+    driver = f"local:{tmp_path}/cluster,timeout=60000"  # so many nodes starve each other in a new epoch
+    cluster = fresh_cluster(14, driver=driver, store="plain", redundancy="8:4", start_s=90, **LIGHT)
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "16M")
     content = pattern(50, 12 * MiB)
