@@ -70,7 +70,7 @@ class Generations:
         self._wake = anyio.Event()
         self._heard = anyio.Event()
         self._saving = anyio.Lock()
-        self._state.observe(self.tick)
+        self._state.observe(self._state_changed)
         self._sequencer.register(REPORT, self._apply_report)
         self._sequencer.register(ADVANCE, self._apply_advance)
 
@@ -118,6 +118,10 @@ class Generations:
             self._ending = LEFT
             self._wake.set()
         self._serving = False
+
+    def _state_changed(self) -> None:
+        if self._state.status is ClusterStatus.OK:  # a signal handler ends that, where anyio has no clock
+            self.tick()
 
     def tick(self) -> None:
         """Called often while the sheep is at work; costs little."""
