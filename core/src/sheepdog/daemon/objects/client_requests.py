@@ -82,13 +82,12 @@ class ClientRequests:
             if stats.loads is None
             else stats.loads.timed(loads.READ, request.oid >> VID_SHIFT & VID_MASK, length, done)
         )
-        read = partial(
-            self._gateway.submit_read, request.oid, request.offset, length, copies=request.copies, to_send=True
-        )
+        submit = self._gateway.submit_read
         if length == SHORT_INODE_BYTES and coherence is not None and coherence.is_refresh(request):
+            read = partial(submit, request.oid, request.offset, length, copies=request.copies, to_send=True)
             coherence.refresh(request.oid, read, answer)
         else:
-            read(answer)
+            submit(request.oid, request.offset, length, answer, copies=request.copies, to_send=True)
 
     def _write_obj(self, connection: ClientConnection, request: Request) -> None:
         self._stats.gateway.began(request)
