@@ -3,12 +3,14 @@
 import pytest
 import trio
 
+from sheepdog.daemon.cluster.barrier import PATIENCE_S
+from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
 from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.errors import SheepdogError
-from sheepdog.model.ids import inode_oid
+from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
@@ -147,5 +149,28 @@ def test_map_write_that_outlives_its_connection(monkeypatch):
             await manager.wait(await manager.delete_snapshot(("disk", number)))
 
         assert await guest.read(MiB) == NEW
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("number", [0, 2], ids=["another node", "the same node"])
+def test_write_that_outlasts_a_snapshot(monkeypatch, number):
+    """The snapshot fails, because the write could still change it. The volume stays writable, and keeps the write."""
+
+    async def scenario(simulation):
+        first, second = await guests(simulation, 8)
+        manager, vid = api(simulation, number), await simulation.client("dog").find_volume("disk")
+        at = next(index * MiB for index in range(8) if first.sheep.gateway.placer.placement(data_oid(vid, index)).here)
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as patch:
+                delay(patch, simulation, Changes, "apply", PATIENCE_S + 30)
+                nursery.start_soon(first.write, at, OLD)
+                await trio.sleep(1)
+            with pytest.raises(SheepdogError, match=f"{simulation.nodes[2].address} has not finished"):
+                await manager.take_snapshot("disk", "early")
+            await second.write(at + BLOCK, OLD)
+        await manager.take_snapshot("disk", "early")
+
+        assert await second.read(at) == await second.read(at + BLOCK) == OLD
 
     simulate(1, scenario)

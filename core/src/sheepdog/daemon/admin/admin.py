@@ -302,7 +302,7 @@ class Admin:
         )
         old = wanted.old_vid & 0xFFFFFF
         await self._sequencer.submit(ADDED, old=old, used=wanted.set_bitmap, state=messages.pack_state(state))
-        await self._barrier.wait(drain_vid=old if old != state.vid else 0)
+        await self._barrier.confirm(drain_vid=old if old != state.vid else 0)
         return Response()
 
     async def notify_vdi_del(self, request: Request) -> Response:

@@ -59,7 +59,7 @@ class CacheModes:
             self._enabling = set()
             try:
                 if self._state.serving and not self._state.joining:
-                    await self._barrier.wait()
+                    await self._barrier.confirm()
                     self._state.cached_volumes.update(self._awaiting)
                     self._awaiting = set()
                     continue

@@ -115,7 +115,7 @@ class GroupSnapshots:
                 state = messages.pack_state(vdis.children.state_of(child))
                 base = frozen.vdi_id
                 await lock.change(PREPARE, vid=child.vdi_id, base=base, retired=base, state=state, group=group)
-            await _each(twins, lambda twin: vdis.barrier.wait(drain_vid=twin.frozen.vdi_id))
+            await _each(twins, lambda twin: vdis.barrier.confirm(drain_vid=twin.frozen.vdi_id))
             await _each(twins, begin)
         except SheepdogError:
             for vid in group:

@@ -157,7 +157,7 @@ class Locks:
         :raises VdiNotFound: this sheep does not share the volume.
         """
         await self._sequencer.submit(COHERENCE, vid=vid, validate=validate)
-        await self._vdis.barrier.wait()
+        await self._vdis.barrier.confirm()
 
     async def checkpoint_ctl(self, request: Request) -> Response:
         """VDI_STATE_CHECKPOINT_CTL: the present state stands for any epoch that has begun."""

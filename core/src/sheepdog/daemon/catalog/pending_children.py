@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import anyio
+
 from sheepdog.daemon.catalog.deleted_inode import leave_header
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.cluster import messages
@@ -27,7 +29,7 @@ from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects, Spawn
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.errors import ClusterUnavailable, ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
@@ -40,6 +42,7 @@ UNDONE = "vdi.undone"  # takes PREPARE back
 DELETED = "vdi.deleted"
 
 READS_AT_ONCE = 32
+RETRY_S = 1.0
 
 
 @dataclass(eq=False, repr=False)
@@ -117,7 +120,7 @@ class PendingChildren:
             state = messages.pack_state(state_of(vid, (await read_pending(self._objects, vid))[0]))
             await lock.change(PREPARE, vid=vid, base=pending.base, retired=pending.retired, state=state)
         if pending.retired == pending.base:
-            await self._barrier.wait(drain_vid=pending.base)
+            await self._barrier.confirm(drain_vid=pending.base)
         header = await self._children.complete(vid, await self._children.catch_up(vid, pending))
         state = messages.pack_state(state_of(vid, header))
         await lock.change(CREATED, vid=vid, base=pending.base, retired=pending.retired, state=state)
@@ -172,11 +175,16 @@ class PendingChildren:
             self._spawn(self._settle_soon)
 
     async def _settle_soon(self) -> None:
-        try:
-            async with self._sequencer.exclusive() as lock:
-                await self.settle(lock)
-        except SheepdogError as error:
-            logger.warning("a partly created volume cannot be completed or rolled back yet: %s", error)
+        """Guests wait for the outcome, so a member that was slow to answer is asked again."""
+        while self.known and self._membership.admitted:
+            try:
+                async with self._sequencer.exclusive() as lock:
+                    return await self.settle(lock)
+            except SheepdogError as error:
+                logger.warning("a partly created volume cannot be completed or rolled back yet: %s", error)
+                if not isinstance(error, ClusterUnavailable):
+                    return
+            await anyio.sleep(RETRY_S)
 
     # ---- state transfer
 

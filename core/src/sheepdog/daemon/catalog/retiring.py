@@ -31,7 +31,7 @@ class Retiring:
             frozen = replace(await self._vdis.header(vid), name=target, tag=name, snap_ctime=pack_time(max(time_s, 1)))
             await self._vdis.objects.write(inode_oid(vid), 0, frozen.pack()[: SNAP_CTIME_OFFSET + 8])
             await lock.change(MOVED, vid=vid, old=name, new=target)
-        await self._vdis.barrier.wait(drain_vid=vid)
+        await self._vdis.barrier.confirm(drain_vid=vid)
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         vid, table = messages.integer(fields, "vid"), self._vdis.state.vdis

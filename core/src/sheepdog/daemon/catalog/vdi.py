@@ -231,7 +231,7 @@ class Vdis(Lookups):
         await lock.change(PREPARE, vid=vid, base=base, retired=working, state=state)
         try:
             # From here on no gateway starts a write to the new snapshot's data, and those under way are over.
-            await self.barrier.wait(drain_vid=working)
+            await self.barrier.confirm(drain_vid=working)
             pending = await self.children.create_pending(header, base, working)
         except SheepdogError:
             # Nothing refers to the child yet, and its base is as it was.

@@ -7,6 +7,7 @@ gateway, every member is asked directly whether it has come this far.
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 
 import anyio
 
@@ -33,29 +34,48 @@ class Barrier:
         self._gateway = gateway
         self._clock = clock
 
-    async def wait(self, *, drain_vid: int = 0) -> bool:
+    async def wait(self) -> bool:
         """Every member has handled all events that we had when this was called, and stored their metadata, or has left.
 
-        Returns False if a member was silent for too long.
+        Returns False if a member was silent for too long. A caller whose next step relies on the members uses
+        ``confirm`` instead.
+
+        :raises ClusterUnavailable: we are no member any more.
+        """
+        return not await self._silent_members(0)
+
+    async def confirm(self, *, drain_vid: int = 0) -> None:
+        """As ``wait``, but never returns without the answer of each member.
 
         :param drain_vid: also, writes to data objects of this volume that were under way anywhere are complete,
             and durable.
-        :raises ClusterUnavailable: we are no member any more.
+        :raises ClusterUnavailable: also, a member was silent for too long.
         """
+        if silent := await self._silent_members(drain_vid):
+            what = "finished the volume's writes" if drain_vid else "confirmed the change"
+            raise ClusterUnavailable(
+                f"{min(silent).text} has not {what} within {PATIENCE_S:.0f} s; see 'dog cluster health', and try again"
+            )
+
+    async def _silent_members(self, drain_vid: int) -> list[NodeId]:
         position, silent = self._membership.position, list[NodeId]()
+
+        async def here(step: Callable[[int], Awaitable[None]]) -> None:
+            if drain_vid and not silent:
+                with anyio.move_on_after(PATIENCE_S) as patience:
+                    await step(drain_vid)
+                if patience.cancelled_caught:
+                    silent.append(self._membership.state.me.id)
+
         async with anyio.create_task_group() as tasks:
             for node in self._membership.other_members():
                 tasks.start_soon(self._wait_for, node, position, drain_vid, silent)
             await self._membership.metadata.settle()
-            if drain_vid:
-                with anyio.move_on_after(PATIENCE_S):
-                    await self._gateway.drain(drain_vid)
-        if drain_vid:
-            with anyio.move_on_after(PATIENCE_S):
-                await self._gateway.flush(drain_vid)
+            await here(self._gateway.drain)
+        await here(self._gateway.flush)
         if not self._membership.admitted:
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")
-        return not silent
+        return silent
 
     async def _wait_for(self, node: NodeId, position: int, drain_vid: int, silent: list[NodeId]) -> None:
         deadline = self._clock.monotonic() + PATIENCE_S
@@ -71,7 +91,7 @@ class Barrier:
             except TransportError as error:
                 logger.debug("cannot query node=%s: %s", node.text, error)
             if self._clock.monotonic() > deadline:
-                logger.warning("node=%s did not catch up within %.0f s, continuing without it", node.text, PATIENCE_S)
+                logger.warning("node=%s did not catch up within %.0f s", node.text, PATIENCE_S)
                 silent.append(node)
                 return
             await anyio.sleep(RETRY_S)

@@ -97,7 +97,7 @@ class Features:
         if wanted := sorted(set(map(str, names)) - self._state.features.on):
             await self.check(wanted)
             await self._membership.sequencer.submit(ENABLE, epoch=epoch, names=wanted)
-        await self._barrier.wait()
+        await self._barrier.confirm()
 
     async def show(self, command: commands.Versions | commands.FinishUpgrade) -> Fields:
         return asdict(await self.versions())

@@ -472,7 +472,7 @@ class _Submitted(Operation):
         gateway, oid = self.gateway, self.oid
         if (count := gateway.in_flight.pop(oid)) > 1:
             gateway.in_flight[oid] = count - 1
-        if result == Result.NETWORK_ERROR and oid & INODE_BIT:
+        if result in (Result.NETWORK_ERROR, Result.EIO) and oid & INODE_BIT:  # EIO: also when the retries ran out
             gateway.unanswered.add(oid)
         if gateway.drains:
             for drain in gateway.drains:
