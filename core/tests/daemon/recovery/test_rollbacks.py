@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import threading
 from functools import partial
+from unittest.mock import Mock
 
 import anyio
 import pytest
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.errors import StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
@@ -119,6 +122,23 @@ async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):
             go.set()
 
         assert found == [NEWER] * 3
+
+
+async def test_rollback_that_waits_for_space(monkeypatch):
+    """The primary's low-water mark passes the write meanwhile. The last shard is still rolled back like the others."""
+    async with two_one(3) as made:
+        oid, primary = made.object_on(0, 1, 2, copies=3), made.sheep[0]
+        await primary.objects.create(oid, 0, OLD)
+        await primary.objects.write(oid, 0, OLD)
+        resolve = partial(result_of, primary.batcher, partial(primary.gateway.striped.undo.resolve, oid, 2))
+        await begin(made, oid, NEW)(0, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(striped_undo, "_put_back", Mock(side_effect=StoreFull("full")))
+            assert await resolve() == Result.NO_SPACE
+        primary.unsettled.end(primary.unsettled.low_water, True)
+
+        assert await resolve() == Result.SUCCESS
+        assert bytes(await made.sheep[2].objects.read(oid, 0, len(OLD))) == OLD
 
 
 @pytest.fixture

@@ -157,7 +157,7 @@ class StripMemory:
         for other in list(self.records.values()):
             if self._bytes <= RECORD_BYTES_MAX // 2 and len(self.records) <= RECORDS_MAX // 2:
                 break
-            if self.complete(other.key.oid, other.number):
+            if other.whole and self.complete(other.key.oid, other.number):
                 self.drop(other.key.oid)
 
     def mark(self, primary: int, low_water: int) -> None:
