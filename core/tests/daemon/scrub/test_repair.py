@@ -5,6 +5,7 @@ import random
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
@@ -18,10 +19,11 @@ from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.transport import until
 from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.results import Result
 
@@ -259,6 +261,29 @@ async def test_last_pass_lies_in_the_future(scene):
         await scrubber.run()
 
     assert now < scrubber.status()["next"] < now + 2 * 86400
+
+
+@pytest.mark.anyio
+async def test_repair_continues_after_a_restart(scene, tmp_path):
+    """A node that could not repair a corrupt replica before it stopped does so without another read or pass."""
+    oid, plane = scene.world.object_on(0, 1, 2, copies=3), scene.plane(1)
+    await plane.objects.create(oid, 0, content_of(1))
+    scene.spoil(1, oid)
+
+    async def run(scrubber, condition):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(scrubber.run)
+            await until(condition, "the scrub")
+            tasks.cancel_scope.cancel()
+
+    refusing = SimpleNamespace(compare=AsyncMock(side_effect=TransportError("no answer")))
+    before = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)), _repairs=refusing)
+    await plane.objects.read(oid, 4096, 4096)
+    await run(before, lambda: refusing.compare.called)
+    after = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)))
+    await run(after, lambda: after.status()["repaired"])
+
+    assert scene.world.content(1, oid) == content_of(1)
 
 
 @pytest.mark.anyio

@@ -23,6 +23,7 @@ class ScrubState:
     :param ctime: of the cluster that this is about.
     :param cursor: the last shard that was done, (0, 0) before the first; both are kept when a pass is stopped.
     :param unrepairable: (oid, strip or -1, what is wrong), of this pass and from outside of passes.
+    :param corrupt: the same for the shards that await their repair.
     """
 
     ctime: int = 0
@@ -34,11 +35,12 @@ class ScrubState:
     found: int = 0
     repaired: int = 0
     unrepairable: list[list[Any]] = field(default_factory=list)  # Any: two numbers and a text
+    corrupt: list[list[Any]] = field(default_factory=list)  # Any: as above
 
     def checked(self) -> ScrubState:
         """:raises ValueError: it was read from a damaged file."""
         oid, index = self.cursor
-        for key in ((oid, index, ""), *self.unrepairable):
+        for key in ((oid, index, ""), *self.unrepairable, *self.corrupt):
             match key:
                 case [int(oid), int(index), str()] if 0 <= oid < 1 << 64 and -1 <= index < 128:
                     pass

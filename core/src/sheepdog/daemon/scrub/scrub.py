@@ -112,7 +112,7 @@ class Scrubber:
         self._total = 0
         self._start_asked = anyio.Event()
         self._stop_asked = False
-        self._queue: dict[ShardKey, str] = {}  # corrupt, to be repaired
+        self._queue = {ShardKey(oid, index): reason for oid, index, reason in self._notes.state.corrupt}  # to repair
         self._queued = anyio.Event()
         self._reclaiming = False
         self._crowded = anyio.Event()
@@ -332,7 +332,10 @@ class Scrubber:
             state = self._notes.state = ScrubState(ctime=self._state.ctime)
         if not state.unfinished:
             state = self._notes.state = ScrubState(
-                ctime=self._state.ctime, started=self._clock.time(), unrepairable=state.unrepairable
+                ctime=self._state.ctime,
+                started=self._clock.time(),
+                unrepairable=state.unrepairable,
+                corrupt=state.corrupt,
             )
         self._running = True
         self._debt_s = 0.0
@@ -470,21 +473,30 @@ class Scrubber:
     async def _repair_all(self) -> None:
         """Has repaired what is found, one after the other."""
         delay_s = RETRY_S
+        while self._queue and not self._state.serving:
+            await anyio.sleep(RETRY_S)
         while True:
             if not self._queue:
                 self._queued = anyio.Event()
                 await self._queued.wait()
                 delay_s = RETRY_S
             waiting = 0
+            if not self._notes.state.corrupt:
+                await self._save_queue()
             for key, reason in list(self._queue.items()):
                 if await self._compare(key, reason):
                     self._queue.pop(key, None)
                 else:
                     waiting += 1
-            await self._executor.run(self._notes.save)
+            await self._save_queue()
             if waiting:
                 await anyio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
+
+    async def _save_queue(self) -> None:
+        """After a restart, only the next pass would find these shards again."""
+        self._notes.state.corrupt = [[*key, reason] for key, reason in islice(self._queue.items(), LIST_MAX)]
+        await self._executor.run(self._notes.save)
 
     async def _compare(self, key: ShardKey, reason: str) -> bool:
         """The object was compared among its holders; False: not now."""
