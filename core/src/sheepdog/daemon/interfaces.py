@@ -136,13 +136,19 @@ class Recovery(Protocol):
         """
 
     async def note_retired(self, epoch: int) -> None:
-        """Before this sheep serves: if it has marked shards stale for that, no epoch up to this one needs a check."""
+        """Before this sheep serves: if it has marked shards stale for that, no epoch up to this one needs a check.
+
+        :raises ConfigError: that cannot be stored.
+        """
 
     async def answer(self, question: dict[str, Any]) -> dict[str, Any]:  # Any: what CBOR carries
         """Serves a node that asks for the record of changes, or about a batch of shards."""
 
     async def data_lost(self, epoch: int) -> None:
-        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone."""
+        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone.
+
+        :raises ConfigError: that cannot be stored.
+        """
 
     def disks_changed(self) -> None:
         """A disk came or went: objects are to be looked for anew."""

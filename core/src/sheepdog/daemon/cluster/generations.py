@@ -22,7 +22,7 @@ from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.identity import CRASHED, LEFT, SHUT_DOWN, HostRecord, Identity, Seen
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 
@@ -105,11 +105,15 @@ class Generations:
         """The sheep is about to serve: its record belongs to this cluster and has a new generation.
 
         :param incomplete: it has to fetch objects that it once had.
+        :raises ConfigError: its record still says that the cluster was shut down. After an outage, that would let the
+            cluster continue without the hosts that have newer data.
         """
         self._serving = self._has_served = True
         self._ending = LEFT  # until its log has the epoch: it may have voted for epochs that it does not know yet
         self._reported = None
         await self._save(self._activity()._replace(incomplete=incomplete or self.identity.record.incomplete))
+        if self._failure and self.identity.record.ending == SHUT_DOWN:
+            raise ConfigError(self._failure)
         self._wake.set()
 
     def session_ended(self, *, on_purpose: bool) -> None:
@@ -131,7 +135,8 @@ class Generations:
     async def run(self) -> None:
         """Stores and reports until cancelled."""
         while True:
-            with anyio.move_on_after(max(self._due_s - anyio.current_time(), 0) if self._has_news() else None):
+            idle_s = PERIOD_S if self._failure else None
+            with anyio.move_on_after(max(self._due_s - anyio.current_time(), 0) if self._has_news() else idle_s):
                 await self._wake.wait()
             self._wake = anyio.Event()
             period_s = max(PERIOD_S, len(self._state.members) / REPORTS_PER_S)
@@ -183,6 +188,8 @@ class Generations:
         if not self._finished:
             self._ending = CRASHED
         await self._save(activity)
+        if self._failure:
+            return  # the next period tries again
         # A sheep of an older release logs a warning for every report, so it gets one for each epoch at most.
         silent = not self._all_understand() and self._reported is not None and self._reported[0] == epoch
         if silent or await self._tell():

@@ -45,7 +45,7 @@ from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
+from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.disk_classes import NO_CLASSES
 from sheepdog.model.node import Node, NodeId
@@ -670,15 +670,19 @@ class Membership(SessionKeeper):
         :param before: the members of the epoch whose data is valid.
         :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
         :raises JoinRefused: the directory of this sheep must not be used.
+        :raises ConfigError: it cannot store what its next start has to know.
         """
         if self._serving:
             return
-        if reason := await self.guard.prepare(before, epoch - lifted):
-            self._refusal = reason  # ends the session also where the error is caught
-            raise JoinRefused(reason)
-        await self.log.catch_up(before, epoch, lifted=lifted, gateway=self.gateway)
-        await self._backend.recovery.note_retired(epoch - lifted)
-        await self.guard.serving()
+        try:
+            if reason := await self.guard.prepare(before, epoch - lifted):
+                raise JoinRefused(reason)
+            await self.log.catch_up(before, epoch, lifted=lifted, gateway=self.gateway)
+            await self._backend.recovery.note_retired(epoch - lifted)
+            await self.guard.serving()
+        except (JoinRefused, ConfigError) as error:
+            self._refusal = str(error)  # ends the session also where the error is caught
+            raise
         self._serving = True
 
     def _fetch_epochs(self) -> None:

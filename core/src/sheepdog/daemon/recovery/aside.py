@@ -146,7 +146,7 @@ class Aside:
             if self._rings[: len(rings)] == rings and (rings[-1][0] > progress.retired or progress.lowered):
                 progress.retired = max(progress.retired, rings[-1][0])
                 progress.lowered = _lowered(self._rings[len(rings) :])
-                await self._executor.run(self._standing.notes.save)
+                await self._standing.save(self._executor)
             if self._rings[: len(rings)] != rings:
                 return
             self._rings = self._rings[len(rings) :]

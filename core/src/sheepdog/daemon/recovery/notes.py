@@ -110,7 +110,10 @@ class Notes(Marks):
         """oid -> the epoch it was removed in, since everything was gathered last."""
 
     def save(self) -> None:
-        """``progress`` survives the process. May block."""
+        """``progress`` survives the process. May block.
+
+        :raises ConfigError: it cannot be written, and a restart may find the former state.
+        """
 
     def recall(self) -> list[int]:
         """The objects that were marked when the process ended, ascending."""
@@ -217,7 +220,7 @@ class FileNotes(Notes):
         try:
             self._reserve.use(lambda: write_state_file(self._base, STATE_FILE, data))
         except OSError as error:
-            logger.error("cannot write %s: %s", self._path, error.strerror)
+            raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
 
     def recall(self) -> list[int]:
         found: set[int] = set()

@@ -382,7 +382,7 @@ class Recovery:
         self.volume_deleted()  # before, or while we recovered
 
     def _save_soon(self) -> None:
-        self._spawn(self._executor.run, self.standing.notes.save)
+        self._spawn(self.standing.save, self._executor)
 
     # ---- disks
 

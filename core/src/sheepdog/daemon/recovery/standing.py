@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import logging
+
+import anyio
+
+from sheepdog.contracts.services import Executor
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 1.0
 
 
 class Standing:
@@ -21,6 +31,18 @@ class Standing:
         self.unsettled = Unsettled(notes)
         self._mended: set[int] = set()  # objects whose strips are whole in the present epoch
         self._mended_epoch = 0
+
+    async def save(self, executor: Executor) -> None:
+        """The progress is on stable storage. Waits for as long as the disk refuses it."""
+        failure = ""
+        while True:
+            try:
+                return await executor.run(self.notes.save)
+            except ConfigError as error:
+                if str(error) != failure:
+                    logger.error("%s; recovery waits until it can", error)
+                failure = str(error)
+            await anyio.sleep(RETRY_S)
 
     def removed_in(self, oid: int) -> int:
         """The epoch that the object was removed in, 0 for none that is remembered."""
