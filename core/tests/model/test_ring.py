@@ -89,6 +89,25 @@ def test_disk_trailing_slash():
     assert {slashed.disk_of(oid) for oid in range(64)} == {"/a/", "/b"}
 
 
+@given(st.lists(st.integers(1, 5), min_size=1, max_size=4), OIDS)
+def test_disk_has_the_next_position(counts, oid):
+    """An object belongs on the disk with the first position from its hash on, also across the end of the ring."""
+    disks = [(f"/d{number}", count << 24) for number, count in enumerate(counts)]
+    distances = {(at - hash_oid(oid)) % (1 << 64): disk[0] for disk in disks for at in DiskRing([disk]).positions}
+
+    assert DiskRing(disks).disk_of(oid) == distances[min(distances)]
+
+
+def test_failed_disk_costs_no_positions(monkeypatch):
+    """The event loop makes the ring of the remaining disks, which would take seconds for tens of terabytes."""
+    disks = [(f"/d{number}", 1 << 36) for number in range(3)]
+    before = DiskRing(disks)
+    monkeypatch.delattr("sheepdog.model.ring.hash_chain")
+    after = DiskRing(disks[1:])
+
+    assert all(before.disk_of(oid) in ("/d0", after.disk_of(oid)) for oid in range(100))
+
+
 def test_no_disk():
     """Without space there is nowhere to put an object."""
     with pytest.raises(LookupError):

@@ -17,10 +17,12 @@ gateway that comes or goes changes no placement, and costs the others next to no
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from heapq import merge
 from itertools import chain
 from struct import Struct
 from typing import TypeVar
@@ -29,6 +31,7 @@ from weakref import WeakValueDictionary
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
+from sheepdog.model.ordering import in_order
 
 ZONES_MAX = 31  # zones beyond are not counted, because no object has more holders
 CACHE_OIDS_MAX = 1 << 17  # holders remembered per ring and number of copies, about 20 MiB when full
@@ -53,7 +56,11 @@ def _node_positions(identity: bytes, count: int) -> tuple[int, ...]:
 @lru_cache(maxsize=8192)
 def _disk_positions(identity: bytes, disk: int, count: int) -> tuple[int, ...]:
     """Positions of one disk of a node, where vnodes belong to disks. Kept like those of nodes."""
-    return hash_chain(fnv1a(disk.to_bytes(8, "little"), sd_hash(identity)), count)
+    return hash_chain(_disk_start(identity, disk), count)
+
+
+def _disk_start(identity: bytes, disk: int) -> int:
+    return fnv1a(disk.to_bytes(8, "little"), sd_hash(identity))
 
 
 def positions_of(node: Node) -> tuple[int, ...]:
@@ -277,29 +284,44 @@ class DiskRing:
     :param node: set if vnodes belong to disks. The positions are then those of that node's vnodes.
     """
 
-    __slots__ = ("_owners", "positions")
-
-    positions: tuple[int, ...]
-    """All positions on the ring, ascending."""
+    __slots__ = ("_disks",)
 
     def __init__(self, disks: Iterable[tuple[str, int]], node: NodeId | None = None) -> None:
-        places: list[tuple[Sequence[int], str]] = []
+        self._disks: list[tuple[Sequence[int], str]] = []
         for path, weight_bytes in sorted(disks):
             if node is None:
-                positions = hash_chain(sd_hash(_disk_key(path)), -(-weight_bytes // DISK_POSITION_BYTES))
+                positions = _sorted_chain(sd_hash(_disk_key(path)), -(-weight_bytes // DISK_POSITION_BYTES))
             else:
                 disk = node_disk(path, weight_bytes)
-                positions = _disk_positions(_identity(node), disk.id, disk.vnodes)
-            places.append((positions, path))
-        owners = _owners(places)
-        self.positions = tuple(sorted(owners))
-        self._owners = tuple(map(owners.__getitem__, self.positions))
+                positions = _sorted_chain(_disk_start(_identity(node), disk.id), disk.vnodes)
+            if positions:
+                self._disks.append((positions, path))
+
+    @property
+    def positions(self) -> tuple[int, ...]:
+        """All positions on the ring, ascending."""
+        return tuple(merge(*(positions for positions, _ in self._disks)))
 
     def disk_of(self, oid: int) -> str:
         """The path of the disk where ``oid`` belongs, as it was given.
 
         :raises LookupError: no disk has any space.
         """
-        if not self.positions:
+        if not self._disks:
             raise LookupError("no disk with space to place an object on")
-        return self._owners[bisect_left(self.positions, hash_oid(oid)) % len(self.positions)]
+        start, nearest, found = hash_oid(oid), 2 * _U64, ""
+        for positions, path in self._disks:
+            at = bisect_left(positions, start)
+            position = positions[at] if at < len(positions) else positions[0] + _U64
+            if position < nearest:
+                nearest, found = position, path
+        return found
+
+
+@lru_cache(maxsize=128)
+def _sorted_chain(start: int, count: int) -> Sequence[int]:
+    """The positions of one disk, 60,000 for each TB.
+
+    All rings with that disk share them, because the event loop makes a new ring when a disk fails.
+    """
+    return array("Q", in_order(hash_chain(start, count)))
