@@ -84,7 +84,8 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
         )
         self._integrity = PackIntegrity(self._disks)
         self._checksums: BlockChecksums | None = None
-        self._has_files = not self._disks.open or any(chain(files.keys(), files.stale_keys()))
+        # During a conversion, a call that is under way in the former store may still create a file.
+        self._has_files = options.converting or any(chain(files.keys(), files.stale_keys()))
         self.integrity.repairing(self._finish_moves)
         self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
 
