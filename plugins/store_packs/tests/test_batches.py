@@ -4,6 +4,7 @@ import os
 from collections import Counter
 from contextlib import closing, nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -61,11 +62,39 @@ def test_a_batch_is_one_commit(tmp_path, monkeypatch):
     with closing(Node(tmp_path)) as node:
         calls = counted(monkeypatch)
         assert sent(node, keys) == [[pack(Held(SIZE, SIZE, [(BLOCK, block(one))])), True] for one in keys]
-        for epoch in (None, 3):
-            node.store.preload(keys, epoch=epoch)
+        node.store.prepare_retiring(keys, 3)
         for one in keys:
             node.store.retire(one, 3)
         assert calls.total() < 12
+
+
+def test_busy_shards_are_marked_stale_together(tmp_path, monkeypatch):
+    """Their logged writes cost one append in all, and are in the stale versions after a crash."""
+    keys, stale = [key(1, index) for index in range(50)], bytearray(BLOCK)
+    with closing(Node(tmp_path / "node")) as node:
+        for one in keys:
+            create(node.store, one, block(one), SIZE, durable=True)
+        monkeypatch.setattr(node.log.made, "commit", commit := Mock(wraps=node.log.made.commit))
+        node.store.prepare_retiring(keys, 3)
+        for one in keys:
+            node.store.retire(one, 3)
+        assert commit.call_count == 1
+        node.store.sync_stale()
+        image = killed(tmp_path / "node", tmp_path / "image")
+
+    with closing(Node(image)) as node:
+        assert not node.store.existing(keys)
+        for one in keys:
+            node.store.read_stale_into(one, 3, memoryview(stale), offset_bytes=0)
+            assert stale == block(one)
+
+
+def test_store_that_was_opened_empty(tmp_path):
+    """It does not look for object files, which would cost each new replica a worker thread until the next start."""
+    with closing(thin_store(tmp_path)) as store:
+        create(store, KEYS[0], block(KEYS[0]), SIZE, durable=True)
+
+        assert store.lacks(KEYS[1]) and store.try_create(KEYS[1], block(KEYS[1]), 0, SIZE)
 
 
 @pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: checksums are not flushed"])

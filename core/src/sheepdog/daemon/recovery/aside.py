@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 # an epoch; its ring, None: to be read from the log; vid -> fewer copies of a volume than before
 _Unchecked: TypeAlias = tuple[int, Ring | None, dict[int, int]]
 
-InLanes: TypeAlias = Callable[[list[ShardKey], Callable[[ShardKey], object]], Awaitable[None]]
+InLanes: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], object]], Awaitable[None]]
 AT_ONCE = 256  # objects that are looked at without a break, and set aside together
 
 
@@ -63,7 +63,7 @@ class Aside:
     ) -> None:
         """
         :param ring: the ring of an epoch, ``None`` when nobody knows it any more.
-        :param in_lanes: runs work for each shard as a change of it, after those that were made before.
+        :param in_lanes: runs work as a change of these shards, after those that were made before.
         """
         self._state = state
         self._standing = standing
@@ -253,11 +253,11 @@ class Aside:
             await checkpoint()  # others get their turn
         await self._executor.run(store.sync_stale)  # the caller notes that this check is done
 
-    def _retire(self, due: Mapping[ShardKey, int], key: ShardKey) -> None:
-        if key == next(iter(due)):
-            for epoch in (None, due[key]):
-                self._shards.store.preload(list(due), epoch=epoch)
-        self._index.retire(key, due[key])
+    def _retire(self, due: Mapping[ShardKey, int], keys: list[ShardKey]) -> None:
+        if keys:
+            self._shards.store.prepare_retiring(keys, due[keys[0]])
+        for key in keys:
+            self._index.retire(key, due[key])
 
 
 def _lowered(rings: Sequence[_Unchecked]) -> list[list[int]]:

@@ -165,23 +165,13 @@ class Keeper:
         shards = self.shards
         return await result_of(self._batcher, lambda done: shards.run(key, work, done))
 
-    async def in_lanes(self, keys: list[ShardKey], work: Callable[[ShardKey], object]) -> None:
-        """``work(key)`` ran for each as a change of that shard.
+    async def in_lanes(self, keys: list[ShardKey], work: Callable[[list[ShardKey]], object]) -> None:
+        """As ``Shards.run_each``.
 
         :raises RequestError: it failed for one, and may not have run for others.
         """
-        shards, failed = self.shards, []
-
-        def run(done: Callable[[int, Any], None]) -> None:  # Any: the shard that failed
-            def ended(result: int, key: Any) -> None:
-                failed.append(key)
-                done(result, None)
-
-            shards.run_each(keys, work, ended)
-
-        result = await result_of(self._batcher, run)
-        if result:
-            raise RequestError(f"oid={failed[0].oid:016x} cannot be changed", result=result)
+        if result := await result_of(self._batcher, partial(self.shards.run_each, keys, work)):
+            raise RequestError(f"the batch of oid={keys[0].oid:016x} cannot be changed", result=result)
 
     async def disk_failed(self, error: StoreDeviceError) -> None:
         """The disk is taken out. Without any other the sheep is ending, and this waits for that."""

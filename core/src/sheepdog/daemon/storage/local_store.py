@@ -97,7 +97,7 @@ class LocalStore(ObjectStore):
         """
         engine, keys = self.engine, [one.key for one in shards]
         if isinstance(engine, ShardBatches) and self.checksums is not None and self.small_writes is not None:
-            self.small_writes.void_all(keys)
+            self.small_writes.void_all(keys, gone=True)
             with self.small_writes.making(keys):
                 self.checksums.create_many(engine, shards, vouched)
             return
@@ -116,6 +116,13 @@ class LocalStore(ObjectStore):
         finally:
             if flushes_once:
                 self.sync(keys)
+
+    def prepare_retiring(self, keys: Sequence[ShardKey], epoch: int) -> None:
+        """Makes once the queries and flushes that ``retire`` would make for each. No shard may change meanwhile."""
+        for version in (None, epoch):
+            self.preload(keys, epoch=version)
+        if self.small_writes is not None:
+            self.small_writes.void_all(keys)
 
     def sync_stale(self) -> None:
         (self.log or self.engine).sync_stale()

@@ -456,49 +456,23 @@ class Shards:
         self._lanes[key] = deque()
         start(finish)
 
-    def run_each(self, keys: Iterable[ShardKey], work: Callable[[ShardKey], object], done: Done) -> None:
-        """``work(key)`` runs for each as a change of that shard, those that nobody is changing on one worker thread.
-
-        ``done`` gets the first error, and the shard that had it.
-        """
-        free: list[ShardKey] = []
-        parts = 1
-        first: tuple[int, ShardKey | None] = (0, None)
-
-        def ended(result: int, key: ShardKey | None) -> None:
-            nonlocal parts, first
-            parts -= 1
-            if result and not first[0]:
-                first = (result, key)
-            if not parts:
-                done(*first)
-
-        def changed(key: ShardKey, result: int, _: object) -> None:
-            ended(result, key)
-
+    def run_each(self, keys: Iterable[ShardKey], work: Callable[[list[ShardKey]], object], done: Done) -> None:
+        """``work(some)`` runs as a change of those shards: once for all idle ones, and once for each busy one."""
+        free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
             self.touched(key)
-            if key in self._lanes:
-                parts += 1
-                self._change(key, partial(work, key), partial(changed, key))
-            else:
-                self._lanes[key] = deque()
-                free.append(key)
-        last: ShardKey | None = None
+            (busy if key in self._lanes else free).append(key)
+        ended = collect(len(busy) + 1, lambda result: done(result, None))
+        self._lanes.update((key, deque()) for key in free)
+        for key in busy:
+            self._change(key, partial(work, [key]), lambda result, _: ended(result))
 
-        def work_on_all() -> None:
-            nonlocal last
+        def finished(result: int, _: object) -> None:
             for key in free:
-                last = key
-                work(key)
+                self._leave_lane(key)
+            ended(result)
 
-        def finished(error: Exception | None, _: object) -> None:
-            with self._batcher:
-                for key in free:
-                    self._leave_lane(key)
-                ended(0 if error is None else self._failed(error), last)
-
-        self._executor.submit(work_on_all, finished)
+        self.submit(partial(work, free), finished)
 
     # ---- inside
 

@@ -183,21 +183,21 @@ class SmallWrites(StripLog):
         super()._flush(keys)
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
-        """Makes sure that no earlier entry of the shard is replayed over the next change.
+        self.void_all((key,), gone=gone)
 
-        :param gone: its last change cannot be rolled back any more either.
+    def void_all(self, keys: Sequence[ShardKey], *, gone: bool = False) -> None:
+        """Makes sure that no earlier entry of these shards is replayed over their next change.
+
+        :param gone: their last changes cannot be rolled back any more either.
         """
         journal = self._log.made
         if journal is None or journal.failed:
             return
-        number = journal.drop_strip(key) if gone else 0
-        if journal.mentions(key):
-            if self._log.synced:
-                self._checked.sync([key])
-            journal.forget(key)
-        elif not number:
-            return
-        journal.commit()
+        dropped = [journal.drop_strip(key) for key in keys] if gone else []
+        logged = journal.mentioned(keys)
+        if logged and self._log.synced:
+            self._checked.sync(logged)
+        _forget(journal, logged, commit=any(dropped))
 
     def _survives(self, source: ShardKey) -> bool:
         """Whether a replay would find the replica as it is now, which an entry that shares its blocks relies on."""
@@ -304,11 +304,6 @@ class SmallWrites(StripLog):
         if key.index == REPLICA and not durable:
             self._note_past(key)
         self._forget_copy(key)
-
-    def void_all(self, keys: Iterable[ShardKey]) -> None:
-        """These shards are about to be created past the log, and flushed."""
-        for key in keys:
-            self._void(key, gone=True)
 
     def _logs(self, key: ShardKey) -> bool:
         return self._log.of_copies if key.index == REPLICA else self._log.synced
