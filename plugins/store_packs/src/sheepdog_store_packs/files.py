@@ -445,7 +445,12 @@ class PackFiles:
 
     def flush(self, packs: Iterable[int]) -> None:
         """What was written to these packs so far survives a power loss, and so do their names."""
-        for pack in sorted(packs):
+        packs = sorted(packs)
+        # The disk then writes all packs in parallel, and the file system commits their new blocks together.
+        for ticket in map(self._dirty.get, packs[1:]):
+            if ticket is not None:
+                file_io.start_writeback(ticket.fd)
+        for pack in packs:
             # A caller that finds the pack clean must not return before the flush that cleaned it has.
             with self._flush_locks[pack % len(self._flush_locks)]:
                 if pack not in self.packs or self.is_gone(pack):

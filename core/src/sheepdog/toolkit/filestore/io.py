@@ -22,7 +22,7 @@ BLOCK_BYTES = 4096
 SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
 CHUNK_BYTES = 1 << 20  # read size of copies and digests
 FOLIO_BYTES_MAX = 256 << 10  # see write_all
-_FICLONE = 0x40049409  # linux/fs.h
+_FICLONE, _RANGE_WRITE = 0x40049409, 2  # linux/fs.h
 
 _COARSE_BYTES = 16 * BLOCK_BYTES
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -39,6 +39,7 @@ exchange = directories.exchange_names
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 _libc.fallocate.restype = ctypes.c_int
+_libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 @contextmanager
@@ -61,6 +62,11 @@ def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
             return False
         raise OSError(code, os.strerror(code))
     return True
+
+
+def start_writeback(fd: int) -> None:
+    """The kernel begins to write the file's changed pages. The flush that must follow reports any error."""
+    _libc.sync_file_range(fd, 0, 0, _RANGE_WRITE)
 
 
 def reserve(fd: int, size: int) -> None:
