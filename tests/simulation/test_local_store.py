@@ -83,7 +83,17 @@ def machines(monkeypatch, tmp_path):
 def test_faults_on_the_local_store(machines, faults, seed):
     """Nothing that was acknowledged is lost, the replicas are equal, and no store takes a crash for damage."""
 
+    async def evict(simulation):
+        """As on a large node, many requests find their shards idle."""
+        while True:
+            await trio.sleep(2)
+            for node in simulation.running():
+                checksums = machines.stores[node.number].checksums
+                checksums.save_all()
+                checksums._table.forget_each(list(checksums._states))
+
     async def scenario(simulation):
+        simulation.nursery.start_soon(evict, simulation)
         await under_faults(simulation, faults, rounds=2, rate=4)
 
     simulate(seed, scenario, setup="init")

@@ -70,7 +70,8 @@ def test_no_file_for_each_object(tmp_path):
 
 
 @pytest.mark.parametrize("flushes", [True, False], ids=["as it is", "planted bug"])
-def test_power_loss_after_a_first_write(tmp_path, monkeypatch, flushes):
+@pytest.mark.parametrize("batch", [[], [KEYS[2], KEYS[0]]], ids=["alone", "in a batch"])
+def test_power_loss_after_a_first_write(tmp_path, monkeypatch, flushes, batch):
     """The disk has the new data, and of the database only what was flushed."""
     root, fdatasync = tmp_path / "node", os.fdatasync
     with closing(filled(root)) as store:
@@ -86,6 +87,7 @@ def test_power_loss_after_a_first_write(tmp_path, monkeypatch, flushes):
         if not flushes:
             monkeypatch.setattr(SumRecords, "flush", lambda *_, **__: None)
         end = (root / "disk/packs/sums.end").read_bytes() if (root / "disk/packs/sums.end").exists() else b""
+        store.checksums.prepare_writes(batch)
         store.write(KEYS[0], NEW, offset_bytes=0, durable=False)
         image = killed(root, tmp_path / "image")
         (image / "disk/packs/sums.db-wal").write_bytes(durable[-1])

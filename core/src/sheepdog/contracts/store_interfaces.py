@@ -87,9 +87,18 @@ class ChecksumRecords(ObjectStore):
     def save_checksums(self, key: ShardKey, epoch: int | None, record: bytes) -> bool:
         """The record survives the process. False if there is no such version, or no place for its record."""
 
+    def save_many_checksums(self, records: Mapping[ShardKey, bytes]) -> set[ShardKey]:
+        """Returns those of the live shards whose records it has saved. A store may use one transaction."""
+        return {key for key, record in records.items() if self.save_checksums(key, None, record)}
+
     @abstractmethod
     def drop_checksums(self, key: ShardKey, epoch: int | None) -> None:
         """The version has no record, also after the end of the process."""
+
+    def drop_many_checksums(self, keys: Sequence[ShardKey]) -> None:
+        """As ``drop_checksums`` for live shards. A store may use one transaction."""
+        for key in keys:
+            self.drop_checksums(key, None)
 
     @abstractmethod
     def flush_checksums(self, *, saved: bool = False) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from sheepdog.api import ChecksumRecords, ShardKey, StoreError
@@ -19,13 +19,11 @@ class PackedChecksums(ChecksumRecords):
         self._disks = disks
         self._records_lock = threading.RLock()  # comes after the lock of a family
 
-    def _places(self, key: ShardKey, epoch: int | None) -> list[tuple[PackDisk, int]]:
-        name = Name(*key, LIVE if epoch is None else epoch)
-        return [(disk, serial) for disk in self._disks.open if (serial := disk.serial_of(name)) is not None]
-
     def load_checksums(self, key: ShardKey, epoch: int | None) -> bytes | None:
         with self._records_lock:
-            return next(filter(None, (disk.sums.load(serial) for disk, serial in self._places(key, epoch))), None)
+            return next(
+                filter(None, (disk.sums.load(serial) for disk, (serial,) in self._serials((key,), epoch))), None
+            )
 
     def load_many_checksums(self, keys: Sequence[ShardKey]) -> dict[ShardKey, bytes]:
         names, found = [Name(*key) for key in keys], dict[ShardKey, bytes]()
@@ -36,14 +34,31 @@ class PackedChecksums(ChecksumRecords):
             found |= {by_serial[serial]: record for serial, record in disk.sums.load_many(list(by_serial)).items()}
         return found
 
+    def _serials(self, keys: Collection[ShardKey], epoch: int | None) -> Iterator[tuple[PackDisk, dict[int, ShardKey]]]:
+        """Each disk that has some of these versions, and those by their serials."""
+        for disk in self._disks.open:
+            serials = ((disk.serial_of(Name(*key, LIVE if epoch is None else epoch)), key) for key in keys)
+            if found := {serial: key for serial, key in serials if serial is not None}:
+                yield disk, found
+
     def save_checksums(self, key: ShardKey, epoch: int | None, record: bytes) -> bool:
+        return bool(self.save_many_checksums({key: record}, epoch))
+
+    def save_many_checksums(self, records: Mapping[ShardKey, bytes], epoch: int | None = None) -> set[ShardKey]:
+        saved: set[ShardKey] = set()
         with self._records_lock:
-            return sum(_save(disk, serial, record) for disk, serial in self._places(key, epoch)) > 0
+            for disk, keys in self._serials(records, epoch):
+                if _save(disk, {serial: records[key] for serial, key in keys.items()}):
+                    saved.update(keys.values())
+        return saved
 
     def drop_checksums(self, key: ShardKey, epoch: int | None) -> None:
+        self.drop_many_checksums((key,), epoch)
+
+    def drop_many_checksums(self, keys: Sequence[ShardKey], epoch: int | None = None) -> None:
         with self._records_lock:
-            for disk, serial in self._places(key, epoch):
-                disk.sums.drop([serial])
+            for disk, serials in self._serials(keys, epoch):
+                disk.sums.drop(list(serials))
 
     def flush_checksums(self, *, saved: bool = False) -> None:
         for disk in self._disks.open:
@@ -54,8 +69,8 @@ class PackedChecksums(ChecksumRecords):
         with self._records_lock, suppress(StoreError):  # the shard exists by now, and it can do without a record
             record, serial = self.load_checksums(key, epoch), target.serial_of(Name(*key))
             if record is not None and serial is not None:
-                _save(target, serial, record)
+                _save(target, {serial: record})
 
 
-def _save(disk: PackDisk, serial: int, record: bytes) -> bool:
-    return disk.files.has_room(len(record)) and disk.sums.save({serial: record})
+def _save(disk: PackDisk, records: Mapping[int, bytes]) -> bool:
+    return disk.files.has_room(sum(map(len, records.values()))) and disk.sums.save(records)

@@ -241,6 +241,8 @@ class PackDisk:
             self.alarm.check()
             index, commits = self.index, self._commits
             names = [name for name in names if not (name in self.cache or name in self._shards or self.lacks(name.oid))]
+        if not names:
+            return
         layouts = {name: Layout.of(row) for name, row in index.rows(names).items()}
         with self.lock:
             # A change since the query is still pending, unless a commit or a repair has come between.

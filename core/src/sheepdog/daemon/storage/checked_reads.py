@@ -88,6 +88,15 @@ class CheckedReads:
         view[: len(part)] = part
         return len(part), reason
 
+    def is_loaded(self, key: ShardKey) -> bool:
+        """Whether ``prepare_reads`` would have nothing to do for the shard. Never waits."""
+        return key in self._states and self.engine.ready(key)
+
+    def prepare_reads(self, keys: Sequence[ShardKey]) -> dict[ShardKey, KnownSums]:
+        """Loads the checksums of the shards that exist, and has the engine look them up, with few queries."""
+        self.engine.preload(keys)
+        return self._table.load_all(keys)
+
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
         state = self._states.get(key)
         if state is None:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterable, Sequence, Set
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from struct import Struct
 
@@ -160,18 +160,27 @@ class Checksums(CheckedReads):
             return False  # whoever waits for the change will hear of it
         return state is None or not state.saved
 
+    def prepare_writes(self, keys: Sequence[ShardKey]) -> None:
+        """Makes the shards ``ready`` with one flush for all. No other change of them may be running."""
+        idle = {key: state for key, state in self.prepare_reads(keys).items() if state.period is None}
+        with ExitStack() as changing:
+            for state in idle.values():
+                state.begin_change()
+                changing.callback(state.end_change)
+            self._table.begin(idle)
+
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         state = self._states.get(key)
         if state is None:
             state = self._table.load(key)
-        state.begin_change()  # before the look at ``period``: see ``SumTable._rest``
+        state.begin_change()  # before the look at ``period``: see ``SumTable._stop_changes``
         try:
             period, now = state.period, self._table.period
             if period is not now:
                 if period is None or self._states.get(key) is not state:
-                    self._table.begin(key, state)
+                    self._table.begin({key: state})
                 else:
-                    state.period = now  # not with the lock, which is held while files are written: see _rest
+                    state.period = now  # not with the lock, which is held while files are written
                     self._renewed(key, state)
             if durable:
                 self._files.flush()
@@ -209,7 +218,7 @@ class Checksums(CheckedReads):
         length = len(data)
         if state is None or state.saved or (length | offset) & INSIDE or offset + length > state.size:
             return False
-        state.begin_change()  # before the look at ``period``: see ``SumTable._rest``
+        state.begin_change()  # before the look at ``period``: see ``SumTable._stop_changes``
         try:
             sums = state.sums
             if sums is None or state.period is not self._table.period:
@@ -268,7 +277,7 @@ class Checksums(CheckedReads):
         state = self._table.load(key)
         state.begin_change()
         try:
-            self._table.begin(key, state)
+            self._table.begin({key: state})
             done = change()
             if done:
                 self._table.set_sums(key, state, sums)
@@ -311,7 +320,7 @@ class Checksums(CheckedReads):
         begin, length = first << 12, min(last << 12, state.size) - (first << 12)
         state.begin_change()
         try:
-            self._table.begin(key, state)
+            self._table.begin({key: state})
             if durable:
                 self._files.flush()
             zeros = sums_of_new(_NOTHING, 0, length)

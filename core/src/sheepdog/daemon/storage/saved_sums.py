@@ -8,7 +8,7 @@ both at any moment. ``migrate`` moves the files into the engine in the backgroun
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from itertools import islice
 
@@ -50,11 +50,11 @@ class SavedSums:
             return unpack_saved(self._engine.load_checksums(key, epoch), key, self._files.generation)
         return found
 
-    def intact(self, keys: Sequence[ShardKey]) -> set[ShardKey]:
-        """Those of the live shards whose records in the engine are valid without any further look."""
+    def intact(self, keys: Sequence[ShardKey]) -> dict[ShardKey, Saved]:
+        """Of those live shards whose records in the engine are valid without any further look."""
         records = {} if self._engine is None or self._has_files else self._engine.load_many_checksums(keys)
         found = ((key, unpack_saved(record, key, self._files.generation)) for key, record in records.items())
-        return {key for key, saved in found if saved is not None and not saved.modified_ns}
+        return {key: saved for key, saved in found if saved is not None and not saved.modified_ns}
 
     def lacks(self, key: ShardKey, *, new: bool, dropped: bool) -> bool:
         """Whether the live shard certainly has nothing saved, also after a power loss. Never waits.
@@ -74,6 +74,14 @@ class SavedSums:
         if not (saved := self._files.save(key, what, epoch)):
             self._files.drop(key, epoch)  # a part of it
         return saved
+
+    def save_all(self, shards: Mapping[ShardKey, Saved]) -> set[ShardKey]:
+        """As ``save`` for live shards, with one transaction if the engine can. Returns those that are saved."""
+        saved: set[ShardKey] = set()
+        with suppress(StoreError):
+            if self._engine is not None:
+                saved = self._engine.save_many_checksums({key: self._record(key, what) for key, what in shards.items()})
+        return {key for key, what in shards.items() if key in saved or self.save(key, what)}
 
     def _save_record(self, key: ShardKey, what: Saved, epoch: int | None) -> bool:
         return self._engine is not None and self._engine.save_checksums(key, epoch, self._record(key, what))
@@ -95,6 +103,14 @@ class SavedSums:
             self._files.drop(key, epoch)
         if self._engine is not None:
             self._engine.drop_checksums(key, epoch)
+            with self._counting:
+                self._drops += 1
+
+    def drop_all(self, keys: Sequence[ShardKey]) -> None:
+        """As ``drop`` for live shards, with one transaction if the engine can."""
+        self.removing(keys)
+        if self._engine is not None:
+            self._engine.drop_many_checksums(keys)
             with self._counting:
                 self._drops += 1
 

@@ -24,6 +24,7 @@ from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
+from sheepdog.daemon.storage.idle_shards import IdleShards
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.daemon.storage.waves import Waves
@@ -45,6 +46,7 @@ SMALL_BYTES_MAX = 2 << 20
 SMALL_COUNT_MAX = 256
 LARGE_BYTES_MAX = 8 << 20
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
+LOADED, PREFETCHED = 1, 2
 
 
 class Shards:
@@ -76,11 +78,11 @@ class Shards:
         self.replaced: Callable[[], None] = _nothing
         """Called when the store, or its engine, is another one."""
         self.durable = durable
-        self.replace(store)
         self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
         self._batcher = batcher
         self._direct = direct
+        self.replace(store)
         self.disk_failed = device_failed  # also for errors that are met outside of this class
         self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
         self.changed: set[int] = set()
@@ -112,6 +114,8 @@ class Shards:
         self.store = store
         self._engine = store.commits
         self._checksums = checksums = store.checksums
+        batches = self.creates_in_groups and not self._direct
+        self._idle = IdleShards(checksums, self.submit, self._batcher) if checksums and batches else None
         self._journaled = store.log
         small = store.small_writes
         self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
@@ -156,9 +160,10 @@ class Shards:
 
         self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
-    def _read(
-        self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, *, prefetched: bool = False
-    ) -> None:
+    def _read(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, stage: int = 0) -> None:
+        """:param stage: ``LOADED`` or ``PREFETCHED``, if the read has waited for that."""
+        if stage and self._gated(key, done):
+            return
         view, length = memoryview(buffer), len(buffer)
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
@@ -170,8 +175,12 @@ class Shards:
                 view[count:] = bytes(length - count)
             done(0, buffer)
             return
-        if not prefetched and length <= SMALL_READ_BYTES_MAX and self._prefetch(key, offset, buffer, done):
-            return
+        if stage < PREFETCHED and length <= SMALL_READ_BYTES_MAX:
+            if self._prefetch(key, offset, buffer, done):
+                return
+            if stage < LOADED and self._idle is not None and not self._idle.is_loaded(key):
+                self._idle.reads.add((key, partial(self._read, key, offset, buffer, done, LOADED)))
+                return
 
         def work() -> Buffer:
             count = self.store.read_into(key, view, offset_bytes=offset)
@@ -194,8 +203,7 @@ class Shards:
 
         def cached(_: int) -> None:
             with self._batcher:
-                if self.gate is None or not self._gated(key, done):
-                    self._read(key, offset, buffer, done, prefetched=True)
+                self._read(key, offset, buffer, done, PREFETCHED)
 
         return ring.start_read(place[0].fd, memoryview(buffer), place[1], cached)
 
@@ -206,7 +214,7 @@ class Shards:
         result = self.try_write(key, offset, data)
         if result is None:
             if len(data) <= INLINE_BYTES_MAX:
-                self._write_waiting(key, offset, data, done)
+                self.write_unflushed(key, offset, data, partial(self._commit_change, key, done))
             else:
                 self.write_plainly(key, offset, data, done)
         elif result or not self.durable:
@@ -248,33 +256,40 @@ class Shards:
 
         self._change(key, work, done)
 
-    def _write_waiting(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
-        """A small write that may wait for the disk, and shares its flush with others."""
+    def write_unflushed(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
+        """Makes a write for which ``try_write`` would have had to wait. It is not durable yet."""
         store = self.store
+        work = partial(store.write, key, data, offset_bytes=offset, durable=False)
+        if self._idle is None or key in self._lanes or key.index != REPLICA or len(data) > INLINE_BYTES_MAX:
+            self._change(key, work, done)
+            return
 
-        def written(result: int, value: Any) -> None:  # Any: nothing
-            if result or not self.durable:
-                done(result, value)
+        def prepared() -> None:
+            try:
+                result = 0 if store.try_write(key, data, offset_bytes=offset) else None
+            except Exception as error:
+                result = self._failed(error)
+            if result is None:
+                self._start_change(key, work, done)
             else:
-                self.commit(key, done)
+                self._leave_lane(key)
+                done(result, None)
 
-        self._change(key, lambda: store.write(key, data, offset_bytes=offset, durable=False), written)
+        self.changed.add(key[0])
+        self._lanes[key] = deque()
+        self._idle.writes.add((key, prepared))
+
+    def _commit_change(self, key: ShardKey, done: Done, result: int, _: object) -> None:
+        if result or not self.durable:
+            done(result, None)
+        else:
+            self.commit(key, done)
 
     def discard(self, key: ShardKey, offset: int, length: int, done: Done) -> None:
         """Bytes of an existing shard are zeros, which need no space."""
-        if self.gate is not None and self._gated(key, done):
-            return
-        store = self.store
-
-        def discarded(result: int, value: Any) -> None:  # Any: nothing
-            if result or not self.durable:
-                done(result, value)
-            else:
-                self.commit(key, done)
-
-        self._change(
-            key, lambda: store.discard(key, offset_bytes=offset, length_bytes=length, durable=False), discarded
-        )
+        if not self._gated(key, done):
+            work = partial(self.store.discard, key, offset_bytes=offset, length_bytes=length, durable=False)
+            self._change(key, work, partial(self._commit_change, key, done))
 
     def create(
         self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, *, only_new: bool = False
@@ -609,6 +624,8 @@ class Shards:
     def _write_strips(self, store: StripLog, changes: list[StripChange]) -> list[StoreError | None]:
         if self.durable:
             self.before_flush()
+        if self._idle is not None and self._checksums is not None and len(changes) > 1:
+            self._checksums.prepare_writes([change.record.key for change in changes])
         return store.write_strips(changes)
 
     def _strips_written(self, batch: list[tuple[StripChange, Done]], error: Exception | None, results: Any) -> None:

@@ -10,7 +10,8 @@ import logging
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
@@ -19,11 +20,13 @@ from sheepdog.daemon.storage.checksum_files import Saved
 from sheepdog.daemon.storage.deleted_inodes import may_be_deleted, sums_of_deleted
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.saved_sums import SavedSums
-from sheepdog.errors import StoreError
+from sheepdog.errors import ObjectNotFound, StoreError
+from sheepdog.model.ids import is_data
 
 logger = logging.getLogger(__name__)
 
 CROWDED = 0.625  # of the memory; when changed shards take more, the oldest quarter of them is saved early
+SAVED_AT_ONCE = 32  # shards in one transaction, for which the first reads and writes of others wait
 
 
 class SumTable:
@@ -128,6 +131,18 @@ class SumTable:
                 self._put(key, state)
             return state
 
+    def load_all(self, keys: Sequence[ShardKey]) -> dict[ShardKey, KnownSums]:
+        """As ``load`` for those of the shards that exist, with one query for most."""
+        states = {}
+        with self.lock:
+            if missing := [key for key in keys if key not in self.states and is_data(key.oid)]:
+                for key, found in self._files.intact(missing).items():
+                    self._put(key, KnownSums.of(found))
+            for key in keys:
+                with suppress(ObjectNotFound):
+                    states[key] = self.load(key)
+        return states
+
     # ---- on disk
 
     def saved(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
@@ -177,27 +192,28 @@ class SumTable:
 
     # ---- changes
 
-    def begin(self, key: ShardKey, state: KnownSums) -> None:
-        """The shard does not rest any more. Called with ``changes`` odd."""
+    def begin(self, shards: Mapping[ShardKey, KnownSums]) -> None:
+        """The shards do not rest any more. Called with their ``changes`` odd."""
         with self.lock:
-            if self.states.get(key) is not state:
-                self._put(key, state)  # pushed out, and perhaps loaded anew by a reader
-            saved = state.saved
-            if saved:
-                self._files.drop(key)
+            for key, state in shards.items():
+                if self.states.get(key) is not state:
+                    self._put(key, state)  # pushed out, and perhaps loaded anew by a reader
+            if saved := [key for key, state in shards.items() if state.saved]:
+                self._files.drop_all(saved)
         if saved:
             self._files.flush()
         with self.lock:
-            if saved:
-                state.saved = False  # only now: if one of the two failed, the next change tries both again
+            for key in saved:
+                shards[key].saved = False  # only now: if one of the two failed, the next change tries both again
                 if self.distrust:
-                    self.set_sums(key, state, None)
-            if state.period is not self.period:
-                state.period = self.period
-                self.renewed(key, state)
-            if self.states.get(key) is not state:
-                self._put(key, state)  # pushed out during the flush
-            self._note_change(key, state)
+                    self.set_sums(key, shards[key], None)
+            for key, state in shards.items():
+                if state.period is not self.period:
+                    state.period = self.period
+                    self.renewed(key, state)
+                if self.states.get(key) is not state:
+                    self._put(key, state)  # pushed out during the flush
+                self._note_change(key, state)
 
     def hold(self, key: ShardKey) -> KnownSums | None:
         """What is known of the live shard, which is about to be replaced or to go.
@@ -279,27 +295,38 @@ class SumTable:
         noted = [(key, state, state.changes) for key, state in shards]
         # A journal may hold what the shards do not have on stable storage yet, and nobody can tell that it is replayed.
         self.flush_data([key for key, _, _ in noted])
-        for key, state, changes in noted:
-            self._rest(key, state, changes)
+        for first in range(0, len(noted), SAVED_AT_ONCE):
+            some = noted[first : first + SAVED_AT_ONCE]
+            self.engine.preload([key for key, _, _ in some])
+            self._rest(some)
 
-    def _rest(self, key: ShardKey, state: KnownSums, changes: int, *, flushed: bool = True) -> None:
-        """:param changes: those that are on stable storage; without ``flushed`` that is not sure."""
+    def _rest(self, shards: Iterable[tuple[ShardKey, KnownSums, int]], *, flushed: bool = True) -> None:
+        """:param shards: each with its changes that are on stable storage; without ``flushed`` that is not sure."""
         with self.lock:
-            if self.states.get(key) is not state:
-                return
-            # A change first counts up and then looks at ``period``; here it is the other way round. So one of the two
-            # sees the other: either the change finds the shard at rest, and waits for the lock, or it is seen here.
-            period, state.period = state.period, None
-            if changes & 1 or state.changes != changes:
-                state.period = period
-                return
-            self._changed.pop(key, None)
-            self._resting[key] = state
-            if state.sums is not None:
-                # No change is under way, and whoever begins one waits for the lock: the time is that of the last.
-                modified_ns = self.modified_ns(key) if flushed else 0
-                saved = Saved(state.size, state.sums, modified_ns)
-                state.saved = (flushed and self._needs_no_file(key, saved)) or self._files.save(key, saved)
+            due: dict[ShardKey, Saved] = {}
+            for key, state, changes in shards:
+                if self._stop_changes(key, state, changes) and state.sums is not None:
+                    state.saved = True  # at once, so that the event loop does not wait for the lock to change it
+                    # No change is under way, and whoever begins one waits for the lock: the time is that of the last.
+                    saved = Saved(state.size, state.sums, self.modified_ns(key) if flushed else 0)
+                    if not (flushed and self._needs_no_file(key, saved)):
+                        due[key] = saved
+            for key in due.keys() - self._files.save_all(due):
+                self.states[key].saved = False
+
+    def _stop_changes(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
+        """With the lock. The shard rests, unless it has had more changes than these."""
+        if self.states.get(key) is not state:
+            return False
+        # A change first counts up and then looks at ``period``; here it is the other way round. So one of the two
+        # sees the other: either the change finds the shard at rest, and waits for the lock, or it is seen here.
+        period, state.period = state.period, None
+        if changes & 1 or state.changes != changes:
+            state.period = period
+            return False
+        self._changed.pop(key, None)
+        self._resting[key] = state
+        return True
 
     def _needs_no_file(self, key: ShardKey, what: Saved) -> bool:
         """Whoever reads the live shard knows this."""
@@ -312,4 +339,4 @@ class SumTable:
         """What the disk may have lost of these is noticed when it is read, also after the next start."""
         for key, state in shards:
             if not state.saved:
-                self._rest(key, state, state.changes, flushed=False)
+                self._rest([(key, state, state.changes)], flushed=False)

@@ -130,7 +130,7 @@ class WriteCache:
 
         result = shards.try_write(key, offset, data)
         if result is None:
-            shards.run(key, partial(shards.store.write, key, data, offset_bytes=offset, durable=False), written)
+            shards.write_unflushed(key, offset, data, written)
         else:
             written(result)
 

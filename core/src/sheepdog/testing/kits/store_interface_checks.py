@@ -152,6 +152,16 @@ class InterfaceChecks:
             assert isinstance(again, ChecksumRecords)
             assert (again.load_checksums(KEY, None), again.load_checksums(OTHER, None)) == (b"record", None)
 
+    def test_records_in_batches(self, store: ObjectStore) -> None:
+        """The methods for many shards agree with those for one, and skip a shard that is missing."""
+        records = _having(store, ChecksumRecords)  # type: ignore[type-abstract]  # an interface
+        for key in (KEY, OTHER):
+            _thin(store, key)
+
+        assert records.save_many_checksums({KEY: b"first", NEXT: b"none", OTHER: b"last"}) == {KEY, OTHER}
+        records.drop_many_checksums([KEY, NEXT])
+        assert [records.load_checksums(key, None) for key in (KEY, NEXT, OTHER)] == [None, None, b"last"]
+
     def test_a_record_moves_to_another_disk(
         self, store: ObjectStore, store_factory: StoreFactory, tmp_path: Path
     ) -> None:

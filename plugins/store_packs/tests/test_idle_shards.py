@@ -1,0 +1,129 @@
+"""Small requests for shards that are not in memory share their queries and flushes, and keep their order."""
+
+import os
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from sheepdog.api import file_io
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.errors import StoreBusy, StoreError
+from sheepdog.testing.kits.store import get
+from sheepdog.wire.results import Result
+from sheepdog_store_packs.sums import SumRecords
+
+from .helpers import BLOCK, key
+from .test_batches import block, counted, receive, whole
+from .test_checksums import killed
+from .test_new_replicas import SIZE, Node
+
+KEYS = [key(1, index) for index in range(40)]
+NEW = b"n" * BLOCK
+
+
+class Restarted(Node):
+    """A node with idle shards, whose worker threads run when the test says so."""
+
+    def __init__(self, root):
+        with closing(Node(root)) as before:
+            receive(before, KEYS)
+        super().__init__(root)
+        self._batcher, self._work = Batcher(), []
+        self.shards = Shards(self.store, self, self._batcher, SystemClock(), None, durable=True, device_failed=None)
+        self.shards._commits._gathering._waits = False
+
+    def submit(self, work, done):
+        self._work.append((work, done))
+
+    def ask(self, method, requests, meanwhile=lambda: None):
+        """The result and the data of each request. They arrive together."""
+        answers = [Mock() for _ in requests]
+        with self._batcher:
+            for request, done in zip(requests, answers, strict=True):
+                method(*request, done)
+        meanwhile()
+        while self._work:
+            work, done = self._work.pop()
+            try:
+                outcome = None, work()
+            except StoreError as error:
+                outcome = error, None
+            done(*outcome)
+        assert not self.shards.changing() and all(done.call_count == 1 for done in answers)
+        return [done.call_args.args for done in answers]
+
+
+@pytest.fixture
+def node(tmp_path):
+    with closing(Restarted(tmp_path / "node")) as made:
+        yield made
+
+
+def test_reads_share_their_queries(node, monkeypatch):
+    """There is one for the layouts and one for the checksums."""
+    calls = counted(monkeypatch)
+
+    assert node.ask(node.shards.read, [(one, BLOCK, BLOCK) for one in KEYS]) == [(0, block(one)) for one in KEYS]
+    assert calls == {"_query": 1, "_use": 1}
+
+
+def test_writes_share_their_flush(node, monkeypatch, tmp_path):
+    """Their checksums are dropped together, and later saved in a few transactions. A crash loses none of the writes."""
+    calls = counted(monkeypatch)
+    assert node.ask(node.shards.write, [(one, BLOCK, NEW) for one in KEYS]) == [(0, None)] * len(KEYS)
+    assert calls == {"_query": 1, "_use": 2, "fdatasync": 1}
+    image = killed(tmp_path / "node", tmp_path / "image")
+    node.store.checksums.save_all()
+    assert calls["_use"] == 4 and len(node.packs.load_many_checksums(KEYS)) == len(KEYS)
+
+    with closing(Node(image)) as again:
+        assert all(get(again.store, one)[BLOCK : 2 * BLOCK] == NEW for one in KEYS)
+
+
+def test_writes_to_one_shard_keep_their_order(node):
+    """The later ones wait for the one that is in a batch."""
+    node.ask(node.shards.write, [(KEYS[0], 0, bytes([number]) * (4 - number) * BLOCK) for number in (1, 2, 3)])
+
+    assert get(node.store, KEYS[0])[: 3 * BLOCK : BLOCK] == b"\3\2\1"
+
+
+def test_one_request_fails_alone(node):
+    """A missing and a corrupt shard do not affect the others in their batch."""
+    node.packs.write(KEYS[1], b"rot", offset_bytes=BLOCK, durable=False)
+
+    reads = node.ask(node.shards.read, [(one, BLOCK, BLOCK) for one in (key(7), KEYS[1], KEYS[2])])
+    assert reads == [(Result.NO_OBJ, None), (Result.EIO, None), (0, block(KEYS[2]))]
+    assert node.ask(node.shards.write, [(key(7), 0, NEW), (KEYS[3], 0, NEW)]) == [(Result.NO_OBJ, None), (0, None)]
+
+
+def test_no_write_without_the_flush(node, monkeypatch):
+    """The old checksums could return after a power loss, and would make the new data look corrupt."""
+    with monkeypatch.context() as patch:
+        patch.setattr(SumRecords, "flush", Mock(side_effect=StoreBusy("not now")))
+        assert all(result for result, _ in node.ask(node.shards.write, [(one, 0, NEW) for one in KEYS]))
+
+    assert all(get(node.store, one) == whole(one) for one in KEYS)
+
+
+def test_read_meets_a_new_epoch(node):
+    """A shard that may have become outdated while the read waited is not served."""
+    answers = node.ask(node.shards.read, [(KEYS[0], 0, BLOCK)], lambda: setattr(node.shards, "gate", bool))
+
+    assert answers == [(Result.NETWORK_ERROR, None)]
+
+
+def test_packs_are_written_in_parallel(tmp_path, monkeypatch):
+    """A flush of many packs starts their writeback before it waits for the first, and still waits for each."""
+    monkeypatch.setattr("sheepdog_store_packs.files.PACK_BYTES", 10 * SIZE)
+    with closing(Restarted(tmp_path)) as node, monkeypatch.context() as patch:
+        for one in KEYS:
+            node.packs.write(one, NEW, offset_bytes=BLOCK, durable=False)
+        calls = Mock()
+        patch.setattr(os, "fdatasync", calls.wait)
+        patch.setattr(file_io, "start_writeback", calls.start)
+        node.packs.sync(KEYS)
+
+    assert [name for name, *_ in calls.mock_calls] == ["start"] * 4 + ["wait"] * 5
