@@ -17,11 +17,24 @@ from pathlib import Path
 
 from . import absence, census, ceph, endurance, events, full_node, many_volumes, nvme, recovery, space
 from .classic import classic_cluster
-from .fio import Volume
+from .fio import Cluster, Volume
 from .product import Sheepdog
 from .programs import BenchmarkError, Checkout, hosts
-from .rows import CLASSIC_ROWS, FIO_ROWS, NVME_ROWS, S3_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
+from .rows import (
+    CLASSIC_ROWS,
+    FIO_ROWS,
+    NVME_ROWS,
+    S3_ROWS,
+    WIDE_ROWS,
+    MiB,
+    Plan,
+    Row,
+    relative,
+    side_by_side,
+    take_turns,
+)
 from .s3 import s3_bucket
+from .space import WideVolume
 
 CODED = ["-c", "2:1"]
 VOLUME_OPTIONS = {
@@ -52,13 +65,13 @@ class Bench:
         return {one.name + " (again)" * (index > 0 and one.name == checkouts[0].name): one
                 for index, one in enumerate(checkouts)}  # fmt: skip
 
-    def beside_ceph(self, *, coded: bool = False) -> dict[str, Volume]:
+    def ceph_cluster(self, size_bytes: int) -> ceph.Ceph:
         ceph.check_installed()
         directory = self.directory()
-        ours, theirs = (
-            self.sheepdog(Checkout()),
-            ceph.Ceph(self.stack.enter_context(hosts(3)), directory, self.size_bytes),
-        )
+        return ceph.Ceph(self.stack.enter_context(hosts(3)), directory, size_bytes)
+
+    def beside_ceph(self, *, coded: bool = False) -> dict[str, Volume]:
+        theirs, ours = self.ceph_cluster(self.size_bytes), self.sheepdog(Checkout())
         return {
             "Sheepdog": Volume(ours, "bench", self.size_bytes, CODED if coded else ()),
             "Ceph": Volume(theirs, "bench", self.size_bytes, theirs.add_coded_pool() if coded else ()),
@@ -75,6 +88,15 @@ class Bench:
     def erasure(self) -> str:
         """a 2:1 volume beside an erasure-coded pool of Ceph, or for the named checkouts"""
         volumes = self.of_checkouts(options=CODED) if self.checkouts else self.beside_ceph(coded=True)
+        return side_by_side(take_turns(volumes, self.plan))
+
+    def wide(self) -> str:
+        """requests all over a large volume beside Ceph RBD, or for the named checkouts"""
+        clusters: dict[str, Cluster] = {name: self.sheepdog(one) for name, one in self.named_checkouts().items()}
+        if not self.checkouts:
+            clusters["Ceph"] = self.ceph_cluster(self.size_bytes // 256)
+        volumes = {name: WideVolume(one, "bench", self.size_bytes) for name, one in clusters.items()}
+        events.let_rest(self.size_bytes)
         return side_by_side(take_turns(volumes, self.plan))
 
     def of_checkouts(self, host_count: int = 3, options: Sequence[str] = ()) -> dict[str, Volume]:
@@ -186,6 +208,7 @@ SUBCOMMANDS = {
     "erasure": Subcommand(
         Bench.erasure, FIO_ROWS, 512, default_rows="w1,w16,r1,r16,mix16,w1m,r1m", takes_checkouts=True
     ),
+    "wide": Subcommand(Bench.wide, WIDE_ROWS, 256 * 1024, 10, takes_checkouts=True),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "clones": Subcommand(Bench.clones, FIO_ROWS, 1024, default_rows="snap,clone", takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),

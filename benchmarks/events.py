@@ -33,7 +33,7 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
     cluster.create("small", OBJECT_BYTES)
     touch_objects(cluster, "big", size_bytes)
     cluster.dog("vdi", "snapshot", "-s", "first", "big")
-    time.sleep(QUIET_S if objects >= 1000 else 0)
+    let_rest(size_bytes)
 
     def restart(how: signal.Signals) -> None:
         kill_host(cluster.network, 2, how)
@@ -66,6 +66,11 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
         lines.append([name, *map(significant, (seconds, used_s, used_s / objects * 1e6, longest_ms, resident))])
         print(*lines[-1], file=sys.stderr)
     return markdown([f"{TITLES[0]}, {objects:,} objects", *TITLES[1:]], [*lines, commands], 1)
+
+
+def let_rest(size_bytes: int) -> None:
+    """Waits until the objects of a new volume are idle, unless it is too small for a real measurement."""
+    time.sleep(QUIET_S if size_bytes >= 1000 * OBJECT_BYTES else 0)
 
 
 def _wait_until_freed(cluster: Sheepdog) -> None:

@@ -75,6 +75,7 @@ class Cluster(ABC):
         return [
             f"--name={volume}", *self.fio_options(volume), f"--size={size_bytes}", f"--rw={row.pattern}",
             f"--bs={row.block_bytes}", f"--iodepth={row.depth}", "--rwmixread=70", "--norandommap", "--randrepeat=0",
+            *([f"--blockalign={row.align_bytes}"] if row.align_bytes else ()),
             *(() if seconds is None else ("--time_based", f"--runtime={max(1, int(seconds * 1000))}ms")),
         ]  # fmt: skip
 
@@ -113,8 +114,11 @@ class Volume:
 
     def __init__(self, cluster: Cluster, name: str, size_bytes: int, options: Sequence[object] = ()) -> None:
         self.cluster, self.name, self.size_bytes, self.options = cluster, name, size_bytes, options
-        cluster.create(name, size_bytes, options)
-        parse_report(run(*cluster.fio_command(name, size_bytes, FILL, None)))
+        self._fill()
+
+    def _fill(self) -> None:
+        self.cluster.create(self.name, self.size_bytes, self.options)
+        parse_report(run(*self.cluster.fio_command(self.name, self.size_bytes, FILL, None)))
 
     def measure(self, row: Row, plan: Plan) -> Sample:
         with self._prepared(row) as (name, size_bytes):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from statistics import median
 from typing import Literal, Protocol
 
@@ -23,6 +23,7 @@ class Row:
     block_bytes: int
     depth: int
     volume: Literal["filled", "new", "snapshotted", "cloned"] = "filled"
+    align_bytes: int = 0
 
 
 FIO_ROWS = (
@@ -39,6 +40,7 @@ FIO_ROWS = (
     Row("snap", "4 KiB random writes after a snapshot", "randwrite", 4 * KiB, 16, "snapshotted"),
     Row("clone", "4 KiB random writes to a new clone", "randwrite", 4 * KiB, 16, "cloned"),
 )
+WIDE_ROWS = tuple(replace(row, align_bytes=OBJECT_BYTES) for row in FIO_ROWS if row.name in ("w1", "w16", "r1", "r16"))
 CLASSIC_ROWS = (
     *(row for row in FIO_ROWS if row.name in ("w1", "w16", "w64", "r1", "r16", "w64k")),
     Row("w4m", "4 MiB random writes", "randwrite", 4 * MiB, 4),

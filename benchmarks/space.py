@@ -95,11 +95,18 @@ def _resync(cluster: Sheepdog, volume: Volume, count: int) -> tuple[int, int]:
     return written, received_bytes(network) - before
 
 
-def touch_objects(cluster: Sheepdog, name: str, size_bytes: int, options: Sequence[object] = ()) -> None:
+def touch_objects(cluster: Cluster, name: str, size_bytes: int, options: Sequence[object] = ()) -> None:
     """Creates a volume, and writes one block to each of its objects."""
     cluster.create(name, size_bytes, options)
     command, count = cluster.fio_command(name, size_bytes, STRIDED, None), size_bytes // OBJECT_BYTES
     parse_report(run(*command, f"--rw=write:{OBJECT_BYTES - BLOCK_BYTES}", f"--io_size={count * BLOCK_BYTES}"))
+
+
+class WideVolume(Volume):
+    """Only the first block of each object is written, so that the volume can be larger than the servers' caches."""
+
+    def _fill(self) -> None:
+        touch_objects(self.cluster, self.name, self.size_bytes, self.options)
 
 
 def measure_memory(cluster: Sheepdog, size_bytes: int) -> str:

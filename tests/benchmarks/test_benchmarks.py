@@ -59,6 +59,7 @@ def test_classic_checkouts(tmp_path):
     [
         ("product --rows mix16,thin,snap", 3),
         pytest.param("endurance ./core/..", 5, marks=pytest.mark.soak),
+        pytest.param("wide ./core/.. --rows w16,r16", 2, marks=pytest.mark.soak),
         pytest.param("options --rows w16", 3, marks=pytest.mark.soak),
         pytest.param("erasure ./core/.. --rows w16", 1, marks=pytest.mark.soak),
         ("nvme --rows w16,r16", 1),
