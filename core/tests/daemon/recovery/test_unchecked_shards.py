@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from functools import partial
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -12,7 +13,9 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.errors import SheepdogError
+from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.testing.kits.transport import until
+from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from ..data_plane import random_bytes
@@ -74,3 +77,16 @@ async def test_scrub():
 
         with pytest.raises(SheepdogError):
             await repairs.inspect(ShardKey(oid))
+
+
+@pytest.mark.parametrize(("change", "arguments"), [("write_map", (MAP_OFFSET, b"\1\0\0\0")), ("decref", (1, 0))])
+async def test_read_before_a_write(monkeypatch, change, arguments):
+    """A map or a ledger is not read for a change, which could write outdated bytes back after the check."""
+    async with unchecked(0) as (w, oid):
+        plane = w.sheep[0]
+        start = partial(getattr(plane.gateway.changes.references, change), oid, *arguments, plane.placer.placement(oid))
+        with monkeypatch.context() as patch:
+            patch.setattr(plane.shards, "store", store := Mock(wraps=plane.shards.store))
+
+            assert await result_of(plane.batcher, start) == Result.NETWORK_ERROR
+            assert not (store.read_into.called or store.try_read_into.called)

@@ -146,6 +146,9 @@ class References:
         refs_offset = REFS_OFFSET + 8 * first
         key = ShardKey(oid, REPLICA)
         shards = self._primary.shards
+        if shards.gate is not None and shards.gate(key):
+            done(Result.NETWORK_ERROR)  # the gate may be open by the time that outdated entries are written back
+            return
         store = shards.store
         policy = bytearray(1)
         old_map = bytearray(4 * count)
@@ -382,7 +385,9 @@ class References:
             else:
                 ledger_gone()
 
-        if shards.lacks(key):
+        if shards.gate is not None and shards.gate(key):
+            done(Result.NETWORK_ERROR)  # as for a map
+        elif shards.lacks(key):
             first_loaded(0, None)
         else:
             self._loads.add((load, first_loaded))
