@@ -70,6 +70,14 @@ def test_reads_share_their_queries(node, monkeypatch):
     assert calls == {"_query": 1, "_use": 1}
 
 
+def test_sources_of_copies_share_their_queries(node, monkeypatch):
+    """The first write after a snapshot needs the summary of its source."""
+    calls = counted(monkeypatch)
+
+    assert node.ask(node.shards.summary, [(one,) for one in KEYS]) == [(0, node.store.summary(one)) for one in KEYS]
+    assert calls == {"_query": 1, "_use": 1}
+
+
 def test_writes_share_their_flush(node, monkeypatch, tmp_path):
     """Their checksums are dropped together, and later saved in a few transactions. A crash loses none of the writes."""
     calls = counted(monkeypatch)

@@ -360,13 +360,15 @@ class Shards:
         except StoreError:
             return False  # the worker thread meets it again
 
-    def summary(self, key: ShardKey, done: Done) -> None:
+    def summary(self, key: ShardKey, done: Done, *, loaded: bool = False) -> None:
         """``done(SUCCESS, summary)``, at once if the shard's checksums are in memory."""
         found = None if self._checksums is None else self._checksums.try_summary(key)
-        if found is None:
+        if found is not None:
+            done(0, found)
+        elif self._idle is None or loaded:
             self.submit(partial(self.store.summary, key), done)
         else:
-            done(0, found)
+            self._idle.reads.add((key, partial(self.summary, key, done, loaded=True)))
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
