@@ -262,9 +262,26 @@ def test_a_restart_of_the_sheep_releases_nothing(monkeypatch, stopping):
     """The unit of the sheep runs the program at every stop."""
     calls = []
     monkeypatch.setattr(shutdown, "host_is_stopping", lambda: stopping)
-    monkeypatch.setattr(shutdown, "release", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(shutdown, "release", lambda *_: calls.append("now"))
+    monkeypatch.setattr(shutdown, "release_later", lambda *_: calls.append("later"))
 
-    assert (shutdown.main([]), len(calls)) == (0, stopping)
+    assert (shutdown.main([]), calls) == (0, ["now" if stopping else "later"])
+
+
+def test_shutdown_after_the_sheep_has_stopped(host, records, tmp_path):
+    """A host with devices that have no service gets a unit that releases them, and other hosts do not."""
+    commands = []
+    services = Systemd(records, str(tmp_path / "root"), lambda command: commands.append(command) or "")
+    shutdown.release_later(services, host.kernel)
+    records.write(MAPPING)
+    host.start(MAPPING)
+
+    shutdown.release_later(services, host.kernel)
+
+    (command,) = commands
+    assert {"systemd-run", "--no-block", "--remain-after-exit"} <= set(command) and host.connected
+    assert "--property=Before=sheepdog.service" in command
+    assert any(word.startswith("--property=ExecStop=") and word.endswith(shutdown.__name__) for word in command)
 
 
 def test_refusal_of_systemd(records, tmp_path):
