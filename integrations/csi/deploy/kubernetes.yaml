@@ -134,6 +134,7 @@ spec:
           image: "registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0"
           args:
             - --csi-address=/csi/csi.sock
+            - --timeout=30s  # with the default of 1 s, it exits and backs off while the node is busy
             - "--kubelet-registration-path=/var/lib/kubelet/plugins/csi.sheepdog/csi.sock"
           securityContext:
             runAsUser: 0

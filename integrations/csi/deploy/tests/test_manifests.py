@@ -169,6 +169,13 @@ def test_probes(server):
         assert "livenessprobe" not in pod and "livenessProbe" not in pod["driver"]
 
 
+def test_sidecars_wait_for_a_busy_driver(server):
+    """No sidecar keeps its default timeout, which is as short as a second."""
+    for pod in containers(server, "--kube-version=1.34.0"):
+        for name in pod.keys() - {"driver"}:
+            assert any(word.startswith(("--timeout=", "--probe-timeout=")) for word in pod[name]["args"]), name
+
+
 def test_capacity_and_storage_profile(server):
     """An upgrade turns both on, and takes over the empty profile that KubeVirt's importer has made for the class."""
     release = ("sheepdog", CHART, "--namespace=virtual")
@@ -200,6 +207,8 @@ def test_capacity_and_storage_profile(server):
         ("controler.replicas=1", "controler"),
         ("sheep.socket=sock", "socket"),
         ("controller.certificateSecret=admin", "needs controller.addresses"),
+        ("sidecars.livenessprobe=null", "--reset-then-reuse-values"),
+        ("node.probePort=null", "--reset-then-reuse-values"),
     ],
 )
 def test_bad_values(server, setting, complaint):

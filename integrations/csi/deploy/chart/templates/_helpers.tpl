@@ -36,6 +36,10 @@ livenessProbe: {httpGet: {{ toJson . }}, timeoutSeconds: 6, periodSeconds: 10, f
 {{/* The sidecar that answers those probes. Takes the root context, the address to listen on, and its user. */}}
 {{- define "sheepdog.prober" -}}
 {{- $sidecars := (index . 0).Values.sidecars -}}
+{{- /* --reuse-values also keeps the defaults of the former chart, and those of release 1.2 have no such sidecar. */}}
+{{- if not (and $sidecars.livenessprobe (index . 0).Values.node.probePort) }}
+{{- fail "livenessProbes needs sidecars.livenessprobe and node.probePort; upgrade with --reset-then-reuse-values" }}
+{{- end -}}
 - name: livenessprobe
   image: {{ printf "%s/livenessprobe:%s" $sidecars.registry $sidecars.livenessprobe | quote }}
   args:

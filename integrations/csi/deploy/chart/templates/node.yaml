@@ -63,6 +63,7 @@ spec:
           image: {{ printf "%s/csi-node-driver-registrar:%s" .Values.sidecars.registry (index .Values.sidecars "node-driver-registrar") | quote }}
           args:
             - --csi-address=/csi/csi.sock
+            - --timeout=30s  # with the default of 1 s, it exits and backs off while the node is busy
             - {{ print "--kubelet-registration-path=" $plugin "/csi.sock" | quote }}
           securityContext:
             runAsUser: 0
