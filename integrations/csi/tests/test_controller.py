@@ -75,8 +75,8 @@ def test_bad_command_lines(words, complaint, tmp_path):
     assert (done.returncode, complaint in done.stderr, "Traceback" in done.stderr) == (2, True, False), done.stderr
 
 
-def test_topology(driver, cluster, tmp_path):
-    """On request, nodes and volumes report the same topology, by which Kubernetes tracks the capacity."""
+def test_topology(cluster, tmp_path):
+    """On request, nodes report a topology, by which Kubernetes tracks the capacity. No volume is bound to it."""
     path, sheep = tmp_path / "s", f"unix:{cluster.sheep[0].directory}/sock"
     request = {"name": "placed", "volume_capabilities": [mounted()]}
     words = ["controller", "--topology", "--endpoint", path, "--sheep", sheep]
@@ -84,12 +84,12 @@ def test_topology(driver, cluster, tmp_path):
     with subprocess.Popen([*PROGRAM, *words]) as process, closing(Caller(f"unix:{path}")) as other:
         try:
             services = [one.service.type for one in other.GetPluginCapabilities().capabilities]
-            (topology,) = other.CreateVolume(**request).volume.accessible_topology
+            volume = other.CreateVolume(**request).volume
         finally:
             process.terminate()
 
-    assert topology == message_class("NodeGetInfoResponse")(**node).accessible_topology and topology.segments
-    assert 2 in services and not driver.CreateVolume(**request).volume.accessible_topology
+    assert message_class("NodeGetInfoResponse")(**node).accessible_topology.segments
+    assert 2 in services and not volume.accessible_topology
 
 
 def test_parameters(driver, admin):

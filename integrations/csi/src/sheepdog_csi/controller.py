@@ -16,7 +16,7 @@ from sheepdog.model.hosts import host_of
 from sheepdog_csi.access import access_of
 from sheepdog_csi.calls import Refusal, Running, by_id, require
 from sheepdog_csi.parameters import is_in, parameters_of, size_in
-from sheepdog_csi.protocol import EVERYWHERE, ControllerCapability, Message, Reply
+from sheepdog_csi.protocol import ControllerCapability, Message, Reply
 from sheepdog_csi.provisioning import CLONE_TAG, Provisioning, apply_settings
 
 T = TypeVar("T")
@@ -25,9 +25,8 @@ T = TypeVar("T")
 class Controller:
     """Each public method serves the call of that name."""
 
-    def __init__(self, cluster: Client, *, topology: bool = False) -> None:
+    def __init__(self, cluster: Client) -> None:
         self._cluster = cluster
-        self._topology = [EVERYWHERE] if topology else []
         self._running = Running()
 
     def controller_get_capabilities(self, request: Message) -> Reply:
@@ -36,11 +35,12 @@ class Controller:
     # ---- the life of a volume
 
     def create_volume(self, request: Message) -> Reply:
+        """The volume has no topology. Kubernetes would keep that for good, even after the nodes stop reporting one."""
         require(request, "name", "volume_capabilities")
         with self._running.alone(f"the name {request.name}"):
             volume = Provisioning(self._cluster, request).run()
         source = request.volume_content_source if request.HasField("volume_content_source") else None
-        return {"volume": {**_volume(volume), "content_source": source, "accessible_topology": self._topology}}
+        return {"volume": {**_volume(volume), "content_source": source}}
 
     def delete_volume(self, request: Message) -> Reply:
         """The volume's snapshots stay, except one that an interrupted cloning has left."""

@@ -119,7 +119,7 @@ def _serve(options: argparse.Namespace) -> None:
     devices = None
     if options.role != "node":
         cluster = only.cluster if only else Client(addresses, certificate=options.certificate, patience_s=PATIENCE_S)
-        servants += [Controller(cluster, topology=topology), Snapshots(cluster)]
+        servants += [Controller(cluster), Snapshots(cluster)]
     if options.role != "controller":
         sheep = LocalSheep(_endpoint(addresses[0], options.nbd or NBD, options.certificate))
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # each mapper keeps three files open
