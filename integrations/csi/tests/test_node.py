@@ -302,7 +302,8 @@ def test_shutdown_without_a_drain(kubelet, driver, disk):
         block = int(kubelet.run(made, "sync data/note; filefrag -v data/note | awk '$1 == \"0:\" { print $4 + 0 }'"))
         kubelet.run(made, "printf LAST | dd of=data/note conv=notrunc")
 
-        kubelet.guest.run(f"{sys.executable} -m sheepdog_map.shutdown --now")
+        confined = "unshare --mount --propagation slave"  # as in the unit of the sheep
+        kubelet.guest.run(f"{confined} {sys.executable} -m sheepdog_map.shutdown --now")
 
         assert made not in kubelet.guest.run("cat /proc/mounts")
         note = f"/proc/$(cat /run/pod.pid)/root'{PODS}/{made}/data/note'"

@@ -253,7 +253,8 @@ def test_shutdown(host, records, tmp_path, monkeypatch):
 
     shutdown.release(services, host.kernel, lambda command: steps.append((command, host.connected)))
 
-    assert steps == [(["umount", "--", "/published/dev/nbd0", "/staged/dev/nbd0"], True), (["sync"], True)]
+    unmount = ["umount", "--namespace=1", "--", "/published/dev/nbd0", "/staged/dev/nbd0"]
+    assert steps == [(unmount, True), (["sync"], True)]
     assert list(host.kernel.devices) == [1]
 
 

@@ -68,7 +68,8 @@ def release(services: Systemd, kernel: Kernel, run: Callable[[Sequence[str]], bo
     """Disconnects the devices whose mappers are not services. A problem with one does not stop the others."""
     devices = _without_service(services, kernel)
     if places := [place for device in devices for place in reversed(usage.mount_points(device.path))]:
-        run(["umount", "--", *places])
+        # A confined unit has its own mount namespace even for a privileged command, and no unmount propagates from it.
+        run(["umount", "--namespace=1", "--", *places])
     if devices and not run(["sync"]):
         logger.warning("the cached writes were not all stored within %.0f s", STEP_S)
     for device in devices:
