@@ -2,11 +2,12 @@
 #
 # Calls a method of the plugin in taint mode, as the daemons of Proxmox VE do, and prints its results as a JSON list.
 # ARGUMENTS is a JSON list, in which {"open": [MODE, PATH]} stands for a stream. DIRECTORY has the configurations of
-# this host's guests and the monitors of their QEMU.
+# this host's guests, the monitors of their QEMU, and the server's directory.
 use v5.36;
 
 use JSON::PP ();
 use Scalar::Util qw(tainted);
+use Time::HiRes qw(time);
 
 use PVE::Storage::Custom::SheepdogPlugin;
 
@@ -20,9 +21,12 @@ $SIG{TERM} = sub (@) { die "the task is cancelled\n" };
 my ($python, $directory, $method, $arguments) = map { /(.*)/s } @ARGV;
 $PVE::Storage::Custom::SheepdogPlugin::PROGRAM[0] = $python;
 $PVE::Storage::Custom::SheepdogPlugin::GUESTS_HERE = $PVE::Storage::Custom::SheepdogPlugin::MONITORS = $directory;
+$PVE::Storage::Custom::SheepdogPlugin::SERVER = "$directory/sheepdog-proxmox/sock";
 
 my $json = JSON::PP->new->ascii;
 my @arguments = map { ref eq 'HASH' && $_->{open} ? opened($_->{open}->@*) : $_ } $json->decode($arguments)->@*;
+my $began = time;
 my $result = $json->encode([PVE::Storage::Custom::SheepdogPlugin->$method(@arguments)]);
+say STDERR time - $began if $ENV{PRINT_SECONDS};
 die "the result is tainted\n" if tainted($result);
 print $result;

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
-from contextlib import suppress
+import tempfile
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from sheepdog.client.management import Client
@@ -38,6 +40,42 @@ def arguments_of(method, storeid, options, arguments):
     if method in ("path", "volume_has_feature"):
         return [options, arguments[0], storeid, *arguments[1:]]
     return [options, storeid, *arguments]
+
+
+@contextmanager
+def serving(directory, command):
+    """Runs a server for the calls with this directory. The command gets the socket as its last word."""
+    path = directory / "sheepdog-proxmox" / "sock"
+    path.parent.mkdir(exist_ok=True)
+
+    def listens():
+        assert process.poll() is None
+        with socket.socket(socket.AF_UNIX) as stream:
+            return stream.connect_ex(str(path)) == 0 and stream.recv(1) == b"\n"
+
+    with subprocess.Popen([*command, path]) as process:
+        try:
+            wait_until(listens, "the server", timeout_s=DEADLINE_S)
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def three_hosts():
+    """Hosts that are set up by ``sheep init`` and ``sheep join``. Only the first has the plugin's server."""
+    # The paths of pytest are too long for sockets.
+    with tempfile.TemporaryDirectory() as directory, Network(3) as wires, ExitStack() as stack:
+        made = [Host(wires, index, Path(directory, str(index))) for index in range(3)]
+        for host in made:
+            stack.callback(host.kill_sheep)
+        first = made[0]
+        token = first.set_up("init", "--local-access", "socket").split("sheep join ")[1].split()[0]
+        for host in made[1:]:
+            host.set_up("join", token)
+        first.wait_healthy()
+        with serving(first.directory, [*first.prefix, sys.executable, "-I", "-m", "sheepdog_proxmox.server"]):
+            yield made
 
 
 class Host:

@@ -27,7 +27,7 @@ def command(method, *arguments):
 def guest(tmp_path_factory):
     tmp_path = tmp_path_factory.mktemp("guest")
     # The guest is slow to compile, so this machine writes the byte code.
-    modules = "sheepdog_proxmox.__main__, sheepdog_map.process, sheepdog.daemon.process"
+    modules = "sheepdog_proxmox.__main__, sheepdog_map.host, sheepdog_map.process, sheepdog.daemon.process"
     subprocess.run([sys.executable, "-E", "-c", f"import {modules}"], check=True)
     (tmp_path / "image").mkdir()
     try:
@@ -35,7 +35,7 @@ def guest(tmp_path_factory):
     except NoBootImage as error:
         missing_service(f"no guest: {error}")
     with closing(made):
-        made.boot(systemd=False)
+        made.boot(systemd=True)
         made.run(f"{PROGRAMS}/sheep init --yes --no-service --address 10.0.2.15 --copies 1 --local-access socket")
         yield made
 
@@ -43,6 +43,19 @@ def guest(tmp_path_factory):
 @pytest.fixture
 def call(guest):
     return lambda method, *arguments: json.loads(guest.run(command(method, *arguments)))
+
+
+def test_a_call_starts_the_server(guest, call):
+    """Also after a crash. The later calls need no program."""
+    call("list_images")
+    guest.until("[ -S /run/sheepdog-proxmox/sock ]")
+    guest.run("kill -9 $(systemctl show --value --property MainPID sheepdog-proxmox)")
+    guest.until("[ ! -e /run/sheepdog-proxmox ]")
+    call("list_images")
+    guest.until("[ -S /run/sheepdog-proxmox/sock ]")
+
+    guest.until(command("list_images").replace(sys.executable, "/bin/false"))
+    assert guest.run("stat -c '%U %a' /run/sheepdog-proxmox") == "root 700\n"
 
 
 def test_live_restore(guest, call):
@@ -88,4 +101,4 @@ def test_disk_of_a_container(guest, call):
     call("volume_snapshot_rollback", VOLUME, "vzdump")
     guest.run(f"[ ! -e {device} ]")
     call("free_image", VOLUME)
-    assert guest.run("ls /dev/sheepdog; dmesg | grep 'EXT4-fs error' || true") == ""
+    assert guest.run("find /dev -path '/dev/sheepdog/*'; dmesg | grep 'EXT4-fs error' || true") == ""

@@ -140,8 +140,9 @@ def test_status(host):
         (("activate_volume", "vm-102-disk-0"), {"environment": ["STAND_IN_NO_QUORUM=1"]}, "no quorum"),
     ],
 )
-def test_refusals(host, call, options, message):
+def test_refusals(hosts, call, options, message):
     """An error names its cause."""
+    host = hosts[1 if "environment" in options else 0]  # a server has an environment of its own
     with pytest.raises(Refused, match=message):
         host.call(*call, **options)
 

@@ -9,17 +9,22 @@ package PVE::Storage::Custom::SheepdogPlugin;
 
 use v5.36;
 
+use IO::Select ();
+use IO::Socket::UNIX ();
 use JSON::PP ();
 use POSIX ();
+use Socket ();
 
 use PVE::Cluster ();
 use parent 'PVE::Storage::Plugin';
 
 our @PROGRAM = qw(/usr/lib/sheepdog/bin/python -I -m sheepdog_proxmox);
+our $SERVER = $ENV{SHEEPDOG_CONFIG} ? undef : '/run/sheepdog-proxmox/sock';    # it serves the host's own node
 our $GUESTS_HERE = '/etc/pve/local';    # has the configurations of the guests that this host owns
 our $MONITORS = '/run/qemu-server';
 
 my $API_TESTED = 15;
+my $GREETING_S = 2;
 my $SOCKET = '/run/sheepdog/nbd.sock';
 my $RECONNECT_DELAY_S = 3600;
 my $STREAM_FORMAT = 'raw+size';
@@ -27,30 +32,49 @@ my $NAME = qr/(vm|base)-([1-9][0-9]*)-([A-Za-z0-9_-]+)/;
 
 # ---- helpers
 
-# Runs an operation of sheepdog_proxmox, and returns its result. $what completes "cannot ..." in an error.
-my sub ask ($what, $operation, %arguments) {
-    # The daemons run in taint mode. No shell sees the arguments, and the answer comes from our own program.
-    my ($request) = JSON::PP->new->ascii->encode(\%arguments) =~ /\A(.*)\z/s;
+# Returns all that the handle delivers. A timeout or a cancelled task arrives as an exception from a signal handler,
+# and is passed on when the operation has ended, because the caller then releases its locks.
+my sub read_answer ($handle, $cancel) {
+    my $text = eval { join('', <$handle>) };
+    my $interruption = $@;
+    if (!defined $text) {
+        $cancel->();
+        () = <$handle>;
+    }
+    close $handle;
+    return $text // die $interruption;
+}
+
+# Returns the answer of the server that server.py describes; undefined if none has taken the request.
+my sub ask_server ($operation, $request) {
+    my $stream = $SERVER && IO::Socket::UNIX->new(Peer => $SERVER) or return undef;
+    return undef if !IO::Select->new($stream)->can_read($GREETING_S) || !sysread($stream, my $greeting, 1);
+    send($stream, "$operation $request\n", Socket::MSG_NOSIGNAL) or return undef;
+    return read_answer($stream, sub { shutdown($stream, Socket::SHUT_WR) });
+}
+
+my sub ask_program ($operation, $request) {
     local $ENV{PATH} = '/usr/sbin:/usr/bin:/sbin:/bin';
     delete local @ENV{qw(IFS CDPATH ENV BASH_ENV)};
     my $pid = open(my $output, '-|', @PROGRAM, $operation, $request)
         or die "cannot run $PROGRAM[0]: $!; install the package sheepdog\n";
-    my $text;
-    # A timeout or a cancelled task arrives as an exception from a signal handler.
-    if (!eval { ($text) = join('', <$output>) =~ /\A(.*)\z/s; 1 }) {
-        my $interruption = $@;
-        kill 'TERM', $pid;
-        close $output;
-        die $interruption;
-    }
-    close $output;
+    return read_answer($output, sub { kill 'TERM', $pid });
+}
+
+# Runs an operation of sheepdog_proxmox, and returns its result. $what completes "cannot ..." in an error.
+my sub ask ($what, $operation, %arguments) {
+    # The daemons run in taint mode. No shell sees the arguments, and the answer comes from our own program.
+    my ($request) = JSON::PP->new->ascii->encode(\%arguments) =~ /\A(.*)\z/s;
+    my ($text) = (ask_server($operation, $request) // ask_program($operation, $request)) =~ /\A(.*)\z/s;
     my $answer = eval { JSON::PP->new->decode($text) } or die "cannot $what: sheepdog_proxmox has failed\n";
+    print STDERR $answer->{log} if $answer->{log};
     die "cannot $what: $answer->{error}\n" if exists $answer->{error};
     return $answer->{result};
 }
 
 # The same for an operation that reads or writes a stream.
 my sub ask_with_stream ($stream, $what, $operation, %arguments) {
+    local $SERVER;    # only a child process inherits the stream
     my $descriptor = POSIX::dup(fileno $stream) // die "cannot $what: $!\n";    # stays open in the child
     my $done = eval { ask($what, $operation, %arguments, descriptor => 0 + $descriptor); 1 };
     my $error = $@;
