@@ -102,3 +102,27 @@ def test_disk_of_a_container(guest, call):
     guest.run(f"[ ! -e {device} ]")
     call("free_image", VOLUME)
     assert guest.run("find /dev -path '/dev/sheepdog/*'; dmesg | grep 'EXT4-fs error' || true") == ""
+
+
+def test_mapping_again_leaves_the_unit_alone(guest, call):
+    """Proxmox VE maps a volume several times in one task, and each new unit costs a reload of systemd."""
+    volname = "vm-302-disk-0"
+    call("alloc_image", 302, "raw", volname, 1024)
+    stamp = f"stat -c '%i %z' /run/systemd/system/sheepdog-map@sd.{volname}.service"
+    before = call("map_volume", volname), guest.run(stamp)
+
+    assert (call("map_volume", volname), guest.run(stamp)) == before
+    call("free_image", volname)
+
+
+@pytest.mark.parametrize(("vmid", "last"), [(303, ["deactivate_volume"]), (304, ["rename_volume", 305])])
+def test_no_device_of_a_snapshot_stays(guest, call, vmid, last):
+    """A full clone leaves its snapshot mapped. The device goes when the volume leaves, but not during the copy."""
+    (volname,) = call("alloc_image", vmid, "raw", None, 1024)
+    call("volume_snapshot", volname, "copied")
+    (device,) = call("map_volume", volname, "copied")
+    guest.run(f"{command('deactivate_volume', volname)} <{device}; [ -e {device} ]")
+
+    call(last[0], volname, *last[1:])
+
+    guest.run(f"[ ! -e {device} ]")

@@ -151,8 +151,9 @@ class Storage:
         self._cluster.attach(volume, self._node.host, shared=True)
 
     def deactivate(self, name: str) -> None:
-        """Removes this host's device, and its access too unless a client on this host still has the volume open."""
+        """Removes this host's devices, and its access too unless a client on this host still has the volume open."""
         self.unmap(name, "")
+        devices.unmap_idle_snapshots(name)
         with suppress(VdiNotFound):
             volume, host = self._cluster.get_volume(name), self._node.host
             if host in _attached(volume) and _becomes_true(lambda: host not in self._users(volume), CLOSE_S):
@@ -164,7 +165,7 @@ class Storage:
 
     def unmap(self, name: str, tag: str) -> None:
         """Removes that device, if there is one. A device that is in use is an error."""
-        devices.unmap(name, tag)
+        devices.unmap(name, tag, CLOSE_S)
 
     # ---- streams
 
@@ -196,6 +197,7 @@ class Storage:
         :raises VdiLocked: a client has it open. Its attachments are unchanged.
         """
         self.unmap(name, "")
+        devices.unmap_idle_snapshots(name)
         volume = self._cluster.get_volume(name)
         if not _becomes_true(lambda: not self._users(volume), CLOSE_S) and (hosts := self._users(volume)):
             raise VdiLocked(f"it is in use on {', '.join(hosts)}; stop its guest, or run 'dog vdi unmap {name}' there")
@@ -218,5 +220,5 @@ def _becomes_true(condition: Callable[[], bool], timeout_s: float) -> bool:
     while not condition():
         if time.monotonic() > deadline:
             return False
-        time.sleep(0.2)
+        time.sleep(devices.POLL_S)
     return True
