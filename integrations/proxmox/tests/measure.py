@@ -34,11 +34,10 @@ def measure(host: Host, first_vmid: int) -> dict[str, list[float]]:
             ("volume_snapshot_rollback", volname, "first"),
             ("volume_snapshot_delete", volname, "first"),
             ("create_base", volname),
-            ("clone_image, the first", base, vmid),  # also takes the snapshot of the template
             ("clone_image", base, vmid),
             ("free_image", base),
         ]:
-            command = host.command(method.partition(",")[0], *arguments, environment=["PRINT_SECONDS=1"])
+            command = host.command(method, *arguments, environment=["PRINT_SECONDS=1"])
             done = subprocess.run(command, capture_output=True, text=True)
             assert done.returncode == 0, done.stderr
             times[method].append(1000 * float(done.stderr.split()[-1]))

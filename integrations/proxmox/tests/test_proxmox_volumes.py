@@ -172,6 +172,18 @@ def test_snapshots(hosts):
         host.call("volume_rollback_is_possible", volname, "old")
 
 
+def test_template_without_its_snapshot(host):
+    """A new template has the snapshot for its clones. One from an earlier release gets it with its first clone."""
+    volname = host.allocate(191)
+    assert host.qemu_io(volname, "write -P 7 0 64k")
+    base = host.call("create_base", volname)
+    with host.cluster() as cluster:
+        (snapshot,) = cluster.list_snapshots(f"sd.{base}")
+        cluster.delete_snapshot(snapshot)
+
+    assert host.qemu_io(host.call("clone_image", base, 192), "read -P 7 0 64k")
+
+
 def test_template_clone_and_rename(host):
     """A template cannot be written. Its clones have its data, can change their owner, and outlive it."""
     volname = host.allocate(105)

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 
 from sheepdog.client.copies import move_copy
 from sheepdog.client.management import Client, Volume, object_bytes_for
-from sheepdog.errors import InvalidParameters, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.errors import InvalidParameters, SheepdogError, TagNotFound, VdiLocked, VdiNotFound
 from sheepdog_proxmox import devices, streams
 from sheepdog_proxmox.local_node import LocalNode
 from sheepdog_proxmox.qemu import Guest
@@ -120,14 +120,20 @@ class Storage:
             self._cluster.attach(volume, self._node.host, shared=True)
             self._cluster.detach(volume, None)
         self._cluster.rename_volume(volume, target)
+        with suppress(SheepdogError):  # Proxmox VE must learn the new name, and the first clone can make up for this
+            self._cluster.take_snapshot(target, BASE_TAG)
 
     def clone(self, name: str, tag: str, target: str, redundancy: str, disk_class: str) -> None:
         """Creates a volume that shares its data with a snapshot, or without a tag with a template.
 
         A move to another redundancy continues in the background, because the caller holds the lock of the storage.
         """
-        # A template never changes, so its first clone can take the snapshot that the later ones get too.
-        snapshot = self._cluster.get_snapshot((name, tag)) if tag else self._cluster.take_snapshot(name, BASE_TAG)
+        try:
+            snapshot = self._cluster.get_snapshot((name, tag or BASE_TAG))
+        except TagNotFound:
+            if tag:
+                raise
+            snapshot = self._cluster.take_snapshot(name, BASE_TAG)  # a template never changes, so it is not too late
         made = self._cluster.clone_snapshot(snapshot, target, exclusive=True, disk_class=disk_class or None)
         try:
             job = move_copy(self._cluster, made, redundancy)
