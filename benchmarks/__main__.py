@@ -208,7 +208,7 @@ SUBCOMMANDS = {
     "erasure": Subcommand(
         Bench.erasure, FIO_ROWS, 512, default_rows="w1,w16,r1,r16,mix16,w1m,r1m", takes_checkouts=True
     ),
-    "wide": Subcommand(Bench.wide, WIDE_ROWS, 256 * 1024, 10, takes_checkouts=True),
+    "wide": Subcommand(Bench.wide, WIDE_ROWS, 256 * 1024, 5, takes_checkouts=True),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "clones": Subcommand(Bench.clones, FIO_ROWS, 1024, default_rows="snap,clone", takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
@@ -230,6 +230,7 @@ PUBLISHED = (
     "ceph",
     "endurance",
     "erasure",
+    "wide",
     "clones",
     "options",
     "nvme",
