@@ -76,6 +76,7 @@ def test_calls_are_independent(place, server):
 
 
 def test_only_its_user_may_call(place, server):
+    """The server acts with the credentials of the storage."""
     assert (place / "sheepdog-proxmox/sock").stat().st_mode & 0o777 == 0o600
 
 
@@ -97,12 +98,14 @@ def test_the_end_of_the_server_fails_no_call(place, server, cause):
 
 
 def test_a_frozen_server_is_passed_over(place, server):
+    """The call runs the program instead of waiting with the lock of the storage."""
     server.send_signal(signal.SIGSTOP)
 
     assert call(place).communicate() == ('["program"]', "")
 
 
 def test_an_idle_server_ends(place):
+    """It returns its memory, and leaves no socket behind."""
     subprocess.run([sys.executable, place / "server.py", "0", place / "sock"], check=True, timeout=DEADLINE_S)
 
     assert not (place / "sock").exists()
@@ -117,6 +120,7 @@ def test_a_cancelled_call_has_ended(place, server):
 
 
 def test_a_call_ends_with_its_caller(place, server):
+    """A killed caller no longer holds the lock that protected the call."""
     with call(place, "slow") as slow:
         slow.kill()
 

@@ -52,9 +52,9 @@ class Barrier:
         :raises ClusterUnavailable: also, a member was silent for too long.
         """
         if silent := await self._silent_members(drain_vid):
-            what = "finished the volume's writes" if drain_vid else "confirmed the change"
+            what = "has not finished the volume's writes" if drain_vid else "has not confirmed the change"
             raise ClusterUnavailable(
-                f"{min(silent).text} has not {what} within {PATIENCE_S:.0f} s; see 'dog cluster health', and try again"
+                f"{min(silent).text} {what} within {PATIENCE_S:.0f} s; see 'dog cluster health', and try again"
             )
 
     async def _silent_members(self, drain_vid: int) -> list[NodeId]:
