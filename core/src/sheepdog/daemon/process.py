@@ -13,7 +13,7 @@ import socket
 import struct
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -44,9 +44,10 @@ from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import PluginError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
+from sheepdog.model.stores import PACKS_STORE
 from sheepdog.toolkit.access_file import read_access
 from sheepdog.toolkit.net.streams import join_address
 
@@ -129,6 +130,10 @@ async def _run_sheep(
             plugins.make_object_store, notes.mark_durably,
         )  # fmt: skip
         store = stores.first
+        if not fixed and (disk_config is None or not disk_config.ctime):
+            # Guests wait while a new member opens the cluster's store, which also reports a missing plugin.
+            with suppress(PluginError):
+                plugins.load("store", PACKS_STORE)
         if stores.has_lost:
             directories.disk_lost = directories.disks_moved = True
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes
