@@ -175,8 +175,7 @@ class ChangedRanges:
         """Whether the local shards are current, and cannot differ from those of the other nodes."""
         recovery = self._primary.recovery
         return self._state.serving and not any(
-            recovery.must_mend(key.oid) or shards.busy(key) or (shards.gate is not None and shards.gate(key))
-            for key in keys
+            recovery.must_mend(key.oid) or shards.busy(key) or shards.is_gated(key) for key in keys
         )
 
 

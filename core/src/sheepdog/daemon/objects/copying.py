@@ -103,7 +103,7 @@ class Copying:
         shards = self._primary.shards
         key, write = ShardKey(source, REPLICA), ShardCopy.pack_write(offset, data)
         sure = self._placer.placement(source).local and source not in self._primary.unsettled.oids
-        if not sure or (shards.gate is not None and shards.gate(key)):
+        if not sure or shards.is_gated(key):
             self._send(oid, source, 0, placement, done, write)
             return
         shards.summary(
@@ -196,8 +196,8 @@ class Copying:
         else:
             key, source_key = ShardKey(oid, index), ShardKey(source, index)
             node = of_source.holders[index] if index < len(of_source.holders) else None
-        epoch, ours, gate = self._state.epoch, node == self._state.me.id, shards.gate
-        if node is None or (gate is not None and (gate(key) or (ours and gate(source_key)))):
+        epoch, ours = self._state.epoch, node == self._state.me.id
+        if node is None or shards.is_gated(key) or (ours and shards.is_gated(source_key)):
             done(Result.NETWORK_ERROR, None)
             return
         shares = shards.creates_in_groups and placement.placed_as == of_source.placed_as

@@ -146,7 +146,7 @@ class References:
         refs_offset = REFS_OFFSET + 8 * first
         key = ShardKey(oid, REPLICA)
         shards = self._primary.shards
-        if shards.gate is not None and shards.gate(key):
+        if shards.is_gated(key):
             done(Result.NETWORK_ERROR)  # the gate may be open by the time that outdated entries are written back
             return
         store = shards.store
@@ -385,7 +385,7 @@ class References:
             else:
                 ledger_gone()
 
-        if shards.gate is not None and shards.gate(key):
+        if shards.is_gated(key):
             done(Result.NETWORK_ERROR)  # as for a map
         elif shards.lacks(key):
             first_loaded(0, None)

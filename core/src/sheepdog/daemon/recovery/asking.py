@@ -71,7 +71,7 @@ def require_checked(shards: Shards, key: ShardKey) -> None:
 
     :raises TransportError: the shard has yet to be checked against an epoch (``aside``).
     """
-    if shards.gate is not None and shards.gate(key):
+    if shards.is_gated(key):
         raise TransportError(f"oid={key.oid:016x} may be outdated on this node")
 
 

@@ -58,7 +58,7 @@ class VersionServer:
         shards = self._shards
         assert shards is not None, "asked of a sheep with a store"
         self.served += 1
-        if shards.gate is not None and shards.gate(key):
+        if shards.is_gated(key):
             answer(Result.NETWORK_ERROR, None, b"")
             return
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch

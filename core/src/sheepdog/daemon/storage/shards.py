@@ -132,11 +132,14 @@ class Shards:
         """All shards that workers are changing."""
         return list(self._lanes)
 
+    def is_gated(self, key: ShardKey) -> bool:
+        """Whether the shard may have missed changes, and must not be used until recovery has checked it."""
+        return self.gate is not None and self.gate(key)
+
     def _gated(self, key: ShardKey, done: Done) -> bool:
-        if self.gate is not None and self.gate(key):
+        if gated := self.is_gated(key):
             done(Result.NETWORK_ERROR, None)
-            return True
-        return False
+        return gated
 
     # ---- reads
 
