@@ -6,7 +6,7 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 
-PLUGINS = ("sheepdog_store_plain", "sheepdog_store_tree", "sheepdog_redundancy_ec")
+PLUGINS = ("sheepdog_store_packs", "sheepdog_store_plain", "sheepdog_store_tree", "sheepdog_redundancy_ec")
 
 collect_ignore = (
     [
@@ -37,6 +37,7 @@ collect_ignore = (
         "storage/test_logged_strips.py",
         "storage/test_power_loss.py",
         "storage/test_power_loss_files.py",
+        "storage/test_rolled_back_strips.py",
         "storage/test_strip_exchange.py",
     ]
     if any(find_spec(name) is None for name in PLUGINS)

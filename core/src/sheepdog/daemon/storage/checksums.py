@@ -53,6 +53,7 @@ from sheepdog.toolkit.filestore.open_files import Look, native
 
 _NOTHING = memoryview(b"")
 _SUM = Struct("I")
+REPLACED_MAX = 1024  # exchanges whose rollback restores the checksums too; 1 KiB for each MiB of a shard
 
 
 class Checksums(CheckedReads):
@@ -69,6 +70,7 @@ class Checksums(CheckedReads):
         """:param recent: keeps the checksums of busy shards across a crash, if the engine has ``OrderedCommits``."""
         super().__init__(engine, files, memory_bytes_max=memory_bytes_max)
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
+        self._replaced: dict[ShardKey, tuple[int, array[int] | None]] = {}  # ``Staged.old`` and its sums, oldest first
         self._recent = recent
 
     def use(self, engine: ObjectStore) -> None:
@@ -267,10 +269,17 @@ class Checksums(CheckedReads):
             self.engine.exchange(staged)
             return True
 
+        with self._table.lock:
+            self._replaced.pop(staged.key, None)
+            self._replaced[staged.key] = staged.old, self._table.load(staged.key).sums
+            if len(self._replaced) > REPLACED_MAX:
+                del self._replaced[next(iter(self._replaced))]
         self._replace(staged.key, sums, change)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
-        return self._replace(key, None, lambda: self.engine.put_back(key, old, durable=durable))
+        content, sums = self._replaced.get(key, (None, None))
+        sums = sums[:] if sums is not None and content == old else None
+        return self._replace(key, sums, lambda: self.engine.put_back(key, old, durable=durable))
 
     def _replace(self, key: ShardKey, sums: array[int] | None, change: Callable[[], bool]) -> bool:
         """``change()`` gives the shard another content of the same size, with these sums, and says whether it did."""
@@ -490,6 +499,7 @@ class Checksums(CheckedReads):
     def wipe(self) -> None:
         self._table.forget_all()
         self._staged.clear()
+        self._replaced.clear()
         self.engine.wipe()
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
@@ -514,16 +524,12 @@ class Checksums(CheckedReads):
         with suppress(ObjectNotFound):
             replaces = self.engine.stale_size(key, epoch) >= 0
         with self._table.lock:
+            state = self._table.load(key) if replaces else self._states.get(key)
             self._files.renaming.add(key)
             self._table.hold_all((key,))
-            state = self._states.get(key)
         try:
-            if replaces:  # a power loss may leave either version under that name, so it gets no checksums
-                self._files.drop(key)
-                self._files.drop(key, epoch)
-                self._files.flush()
-                self._table.flush_data([key])
-                self.engine.retire(key, epoch)
+            if replaces:
+                self._retire_over(key, epoch, state)
                 return
             with self._table.lock:
                 if state is None or state.saved:
@@ -540,6 +546,19 @@ class Checksums(CheckedReads):
         finally:
             self._files.renaming.discard(key)
             self._table.forget(key)
+
+    def _retire_over(self, key: ShardKey, epoch: int, state: KnownSums | None) -> None:
+        """A power loss may leave either version under that name, so it has no checksums until the change is durable."""
+        self._files.drop(key)
+        self._files.drop(key, epoch)
+        self._files.flush()
+        self._table.flush_data([key])
+        self.engine.retire(key, epoch)
+        if state is not None and state.sums is not None:
+            self.engine.sync_stale()
+            saved = Saved(state.size, state.sums, self._table.modified_ns(key, epoch))
+            with self._table.lock:
+                self._files.save(key, saved, epoch, is_stale=True)
 
     def revive(self, key: ShardKey, epoch: int) -> None:
         if self.engine.exists(key):

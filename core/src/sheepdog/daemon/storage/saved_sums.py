@@ -66,10 +66,10 @@ class SavedSums:
             return False
         return not self._has_files or self._files.lacks(key)
 
-    def save(self, key: ShardKey, what: Saved, epoch: int | None = None) -> bool:
-        """:param epoch: the live shard is about to become the stale version of this epoch."""
+    def save(self, key: ShardKey, what: Saved, epoch: int | None = None, *, is_stale: bool = False) -> bool:
+        """:param epoch: the live shard is about to become the stale version of this epoch, or ``is_stale`` by now."""
         with suppress(StoreError):
-            if self._save_record(key, what, None):
+            if self._save_record(key, what, epoch if is_stale else None):
                 return True
         if not (saved := self._files.save(key, what, epoch)):
             self._files.drop(key, epoch)  # a part of it
