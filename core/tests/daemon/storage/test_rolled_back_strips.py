@@ -1,13 +1,19 @@
-"""A rollback keeps the checksums of its shard."""
+"""A rollback keeps the checksums of its shard, and one that has failed is still due after a restart."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
 
+from sheepdog.daemon.objects.striped_undo import StripUndo, _put_back
+from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
+from sheepdog.errors import StoreFull
 from sheepdog_store_packs import sheepdog_object_store as packs
 from sheepdog_store_plain import sheepdog_object_store as plain
 
-from .test_strip_exchange import KEYS, SIZE, Sheep
+from .test_strip_exchange import KEYS, PRIMARY, SIZE, Sheep
 
 KEY, OTHER = KEYS[:2]
 OLD, NEW = b"a" * SIZE, b"b" * SIZE
@@ -49,3 +55,29 @@ def test_checksums_survive(tmp_path, make_store, whole, epoch):
     assert content == OLD
     assert again.store.vouched(KEY, offset_bytes=0, length_bytes=SIZE, epoch=epoch)
     again.end()
+
+
+@pytest.mark.parametrize("journal", [False, True], ids=["log", "journal"])
+@pytest.mark.parametrize("clean", [False, True], ids=["crash", "stop"])
+def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, journal, clean):
+    """The other nodes have rolled back. The write seems complete later, and the log has been emptied many times."""
+    sheep = changed(tmp_path, make_store, whole, journal=journal)
+    with monkeypatch.context() as patch, pytest.raises(StoreFull):
+        patch.setattr(sheep.files, "put_back" if whole else "write", Mock(side_effect=StoreFull("no space")))
+        _put_back(sheep.store, sheep.records[KEY.oid], True)
+    for count in range(2, 30):
+        sheep.change_part(OTHER, count, NEW, count)
+    for _ in range(2):
+        if clean:
+            sheep.end()
+        else:
+            sheep.crash()
+            sheep.files.close()
+        sheep = Sheep(tmp_path, make_store, journal=journal)
+
+    shards = SimpleNamespace(store=sheep.store, durable=True, run=lambda _, work, done: done(0, work()))
+    StripUndo(SimpleNamespace(observe=id), None, None, shards).decide(KEY.oid, PRIMARY | 1, True, lambda *_: None)
+
+    assert (sheep.get(KEY), sheep.get(OTHER)) == (OLD, NEW)
+    sheep.end()
+    assert not left_journal(str(tmp_path), SMALL_WRITES) and not left_journal(str(tmp_path), JOURNAL)

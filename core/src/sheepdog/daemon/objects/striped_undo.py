@@ -125,7 +125,6 @@ class StripUndo:
         """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
         anything else happens to its object: whoever sent it has given it up."""
         self._corrupt: set[int] = set()  # objects whose last change was refused for a corrupt block
-        self._rolling_back: dict[int, int] = {}  # oid -> the number of a change whose rollback has not succeeded yet
         self._epoch = 0
         state.observe(self._state_changed)
         # Not from Services: it only has to differ from that of any other start of any sheep.
@@ -291,7 +290,6 @@ class StripUndo:
     def forget(self, oid: int) -> None:
         """The object was made anew, removed or decided upon."""
         self._preparing.pop(oid, None)
-        self._rolling_back.pop(oid, None)
         self.memory.drop(oid)
 
     def _known_complete(self, oid: int, number: int) -> bool:
@@ -315,7 +313,7 @@ class StripUndo:
         """The change stays, or is taken back here. Any other change of the object of which we have a record stays."""
         shards = self._shards
         record = self.memory.records.get(oid)
-        if record is not None and self._rolling_back.get(oid) == record.number == number:
+        if record is not None and record.undoing and record.number == number:
             # Other nodes have rolled it back. It only seems complete because its sender has stopped waiting for us.
             stays = False
         elif not stays and record is not None and record.number != number:
@@ -342,7 +340,6 @@ class StripUndo:
                 self.forget(oid)
             done(result, None)
 
-        self._rolling_back[oid] = number
         self.memory.doubt(record.key, record.number)
         shards.run(record.key, lambda: _put_back(store, record, durable), ended)
 
@@ -446,9 +443,9 @@ def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
             store.drop_stale(key, epoch)
             store.sync_stale()
 
-    _retire_revived(store, (record,))
     if log is not None:
         log.doubt_strip(record)
+    _retire_revived(store, (record,))
     for _ in range(3):  # it may be set aside between two looks
         with suppress(ObjectNotFound):
             if not write():

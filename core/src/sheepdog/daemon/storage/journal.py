@@ -551,14 +551,29 @@ class Journal:
             self._news.wait()
 
     def finish(self) -> None:
-        """A clean end: the shards have everything, and the files are gone."""
+        """A clean end: the shards have everything. The files are gone, unless the next start has a rollback to do."""
+        keep = any(record.undoing for record in self.strips().records.values())
         try:
-            self.empty()
-        except StoreError as error:
+            if keep:
+                self._keep_only_strips()
+            else:
+                self.empty()
+        except (StoreError, OSError) as error:
             logger.error("journal: %s; keeping its files until the next start", error)
-            self.close(remove=False)
-        else:
-            self.close(remove=True)
+            keep = True
+        self.close(remove=not keep)
+
+    def _keep_only_strips(self) -> None:
+        """As ``empty``, but the files still have what is known of strips, at every moment."""
+        if not self.commit():
+            return
+        with self._lock:
+            self._wait_clean()
+        with self._io:
+            if self._switch():
+                self._carry(self._files[self._active])
+        with self._lock:
+            self._wait_clean()
 
     def close(self, *, remove: bool) -> None:
         """No file is open.

@@ -20,8 +20,8 @@ their objects. So a commit of the log flushes the marks only once in ``TAIL_ENTR
 themselves always does.
 
 The files (``strip_log0`` and ``strip_log1`` in the base directory, a name older than their second use) are made with
-the first such change, and gone after a clean end. Whatever else happens to a shard (it is made anew, removed, set
-aside) sees to it that nothing logged of it is replayed later.
+the first such change, and gone after a clean end, unless a rollback is still due. Whatever else happens to a shard (it
+is made anew, removed, set aside) sees to it that nothing logged of it is replayed later.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class SmallWriteLog:
             return self._made
 
     def finish(self) -> None:
-        """A clean end: the shards have everything, and the files are gone."""
+        """See ``Journal.finish``."""
         if self._made is not None:
             self._made.finish()
 

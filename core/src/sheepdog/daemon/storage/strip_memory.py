@@ -25,8 +25,9 @@ COUNT_MASK = 0xFFFFFFFF
 
 # number, epoch, start of the primary, its low-water mark, pieces, holders, flags
 _RECORD = Struct("<QIIIHBB")
-# The entry makes the change as well; the strip is as after it; it was one of whole contents, whose names follow.
-_REDO, _WHOLE, _EXCHANGE = 1, 2, 4
+# The entry makes the change as well; the strip is as after it; it was one of whole contents, whose names follow;
+# its rollback has begun.
+_REDO, _WHOLE, _EXCHANGE, _UNDOING = 1, 2, 4, 8
 _PIECE = Struct("<QI")
 _PAIR = Struct("<QQ")
 _COUNTS = Struct("<II")
@@ -53,6 +54,7 @@ class Record(NamedTuple):
     holders: tuple[NodeId, ...]  # all that the change was sent to
     whole: bool = True  # the strip is as after the change; otherwise it may be half-way
     exchange: Staged | None = None  # without pieces: the store keeps what the whole strip was
+    undoing: bool = False  # a rollback has begun. Other nodes may have finished theirs, so the change can never stay
 
     @property
     def age(self) -> tuple[int, int, int]:
@@ -72,6 +74,7 @@ class Record(NamedTuple):
         """
         head = (self.number, self.epoch, self.start, low_water & COUNT_MASK)
         flags = (_REDO if new or redo else 0) | (_WHOLE if self.whole else 0) | (_EXCHANGE if self.exchange else 0)
+        flags |= _UNDOING if self.undoing else 0
         parts: list[Buffer] = [_RECORD.pack(*head, len(self.pieces), len(self.holders), flags)]
         for offset, old in self.pieces:
             parts.append(_PIECE.pack(offset, len(old)))
@@ -122,7 +125,8 @@ class StripChange(NamedTuple):
             pieces.append((offset, bytes(data[at : at + length])))
             at += length
         old, new = tuple(pieces[:piece_count]), tuple(pieces[piece_count:])
-        record = Record(number, epoch, start, key, old, holders, bool(flags & (_REDO | _WHOLE)), exchange)
+        whole, undoing = bool(flags & (_REDO | _WHOLE)), bool(flags & _UNDOING)
+        record = Record(number, epoch, start, key, old, holders, whole, exchange, undoing)
         return cls(record, low_water, new, exchange if flags & _REDO else None)
 
 
@@ -179,7 +183,7 @@ class StripMemory:
         """The strip is being taken back, so it may be half-way from now on."""
         record = self.records.get(key.oid)
         if record is not None and record.key == key and record.number == number:
-            self.records[key.oid] = record._replace(whole=False)
+            self.records[key.oid] = record._replace(whole=False, undoing=True)
 
     def drop(self, oid: int) -> None:
         """No change of the object can be taken back."""
@@ -194,7 +198,7 @@ class StripMemory:
     def drop_complete_exchanges(self) -> None:
         """Nothing is kept for changes that are known to be complete."""
         for oid in list(self._exchanges):
-            if self.complete(oid, self.records[oid].number):
+            if self._is_obsolete(self.records[oid]):
                 self.drop(oid)
 
     def keep(self, oid: int, number: int) -> None:
@@ -211,6 +215,10 @@ class StripMemory:
             return True
         mark = self.marks.get(number >> 32)
         return mark is not None and 0 < ((mark - number) & COUNT_MASK) < 0x80000000
+
+    def _is_obsolete(self, record: Record) -> bool:
+        """A change whose rollback has failed seems complete as soon as its sender stops waiting for that."""
+        return not record.undoing and self.complete(record.key.oid, record.number)
 
     # ---- in a journal
 
@@ -235,7 +243,7 @@ class StripMemory:
     def snapshot(self) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
         """Entries that say all of this again. Records of complete changes are given up first."""
         for record in list(self.records.values()):
-            if self.complete(record.key.oid, record.number):
+            if self._is_obsolete(record):
                 self.drop(record.key.oid)
         if self.marks or self.kept:
             yield JournalKind.STRIPS, ShardKey(0), pack_known(self.marks, self.kept)

@@ -265,8 +265,9 @@ class StripLog:
         self._journal.commit()
 
     def drop_strip(self, key: ShardKey) -> None:
-        """Records that the last change of the shard has been rolled back."""
+        """Records durably that the last change of the shard has been rolled back, or a start would repeat that."""
         self._journal.drop_strip(key)
+        self._journal.commit()
 
 
 class JournaledWrites(StripLog):
