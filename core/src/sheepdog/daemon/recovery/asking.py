@@ -20,7 +20,7 @@ from sheepdog.daemon.recovery import differences, fingerprints
 from sheepdog.daemon.recovery.keep import PieceWriter
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
-from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
+from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
@@ -64,6 +64,12 @@ class Answer:
     encoded: bool = False  # the content is the body that WITHOUT_ZEROS or BLOCK_HASHES has asked for
     reserved: bool = False  # the shard has all its space, in a thin cluster
     sums: array[int] | None = None  # of all of the content, where we have made them
+    suspect: bool = False  # no bytes were asked for, and the node knows of damage (``Shards.suspects``)
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the node has a live shard, and knows of nothing that is wrong with it."""
+        return self.version == LIVE and not (self.corrupt or self.suspect)
 
 
 def require_checked(shards: Shards, key: ShardKey) -> None:
@@ -392,7 +398,9 @@ class Asker:
             count, version = reader.read(key, older, buffer, offset)
             return None if count < 0 else buffer[:count], version
 
-        return await self._from_own(key, read)
+        answer = await self._from_own(key, read)
+        answer.suspect = not length and answer.version == LIVE and bool(self._shards and self._shards.suspects((key,)))
+        return answer
 
     async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
         """:param read: gives the content and its version, on a worker thread."""
@@ -454,7 +462,7 @@ class Asker:
             raise TransportError(f"node {node.text} answers 0x{response.result:02x} for oid={key.oid:016x}")
         return Answer(
             response.body, version, lossy, removed, vouched=not doubted, encoded=bool(how and as_asked),
-            reserved=bool(reserved), sums=sums,
+            reserved=bool(reserved), sums=sums, suspect=doubted == SUSPECT,
         )  # fmt: skip
 
     # ---- requests to one node

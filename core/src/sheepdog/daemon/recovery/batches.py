@@ -206,7 +206,7 @@ class Batches:
         return None
 
     async def complete(self, keys: Sequence[ShardKey]) -> set[int]:
-        """Those of the objects that all their nodes have a live shard of, and that are enough to be read."""
+        """Those of the objects that all their nodes have an intact live shard of, and that are enough to be read."""
         by_node: dict[NodeId, list[ShardKey]] = {}
         lacking: dict[int, int] = {}
         for oid in dict.fromkeys(key.oid for key in keys):
@@ -255,7 +255,7 @@ class Batches:
         changing = {key for key in keys if shards.busy(key) or self._standing.removed_here(key.oid)}
         match question["do"]:
             case "live":
-                live = await self._executor.run(partial(store.existing, keys)) - changing
+                live = await self._executor.run(partial(store.existing, keys)) - changing - shards.suspects(keys)
                 return {"live": [key in live for key in keys]}
             case "sums":
                 return {"sums": await self._executor.run(lambda: [_summary(store, key) for key in keys])}

@@ -2,8 +2,9 @@
 
 A clean epoch only says that every member has finished its own list. So before this node deletes the last version that
 it has of a shard, it asks the object's replica nodes for theirs. It keeps the shard while a volume refers to the object
-and one of them lacks its own, or there are too few of them to read the object. This check uses neither the census nor
-the admission checks of drains and moves, so a mistake in those cannot lose data.
+and one of them lacks its own or knows it to be damaged, or there are too few of them to read the object. No data is
+read for this. The check uses neither the census nor the admission checks of drains and moves, so a mistake in those
+cannot lose data.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ class Purger:
     def __init__(
         self,
         state: SheepState,
+        shards: Shards,
         placer: Placer,
         executor: Executor,
         index: StaleIndex,
@@ -48,6 +51,7 @@ class Purger:
     ) -> None:
         self._batches = batches
         self._state = state
+        self._shards = shards
         self._placer = placer
         self._executor = executor
         self._index = index
@@ -68,9 +72,15 @@ class Purger:
         def due() -> bool:
             return generation == self._standing.generation
 
+        def look() -> tuple[set[ShardKey], set[ShardKey]]:
+            """All stale shards, and those of them to ask about."""
+            stale = self._index.keys()
+            return stale, stale if again else set(self._index.without_live_shard())
+
         while due() and number == self._purges:
             try:
-                keys = await self._executor.run(self._index.keys if again else self._index.without_live_shard)
+                stale, keys = await self._executor.run(look)
+                keys |= self._shards.suspects(stale)  # a damaged live shard does not replace a stale one
                 kept = await self._needed(keys, generation, recovered=not again)
                 await self._executor.run(partial(self._index.purge, due, kept))
             except SheepdogError as error:
@@ -78,7 +88,7 @@ class Purger:
             else:
                 if not kept:
                     return
-                logger.info("keeping stale objects that their replica nodes lack: %d", len(kept))
+                logger.info("keeping stale objects that their replica nodes lack or have damaged: %d", len(kept))
             await anyio.sleep(pause_s)
             pause_s = min(2 * pause_s, RETRY_S_MAX)
 
@@ -128,6 +138,8 @@ class Purger:
         placement, live, removed = self._placer.placement(key.oid), 0, self._standing.removed_in(key.oid)
         for node, index in zip(placement.holders, indexes(placement), strict=True):
             answer = await self._finder.ask(node, ShardKey(key.oid, index), placement, self._state.epoch, length=0)
+            if answer.version == LIVE and not answer.is_intact:
+                return await self._wanted.in_use(key.oid)
             live, removed = live + (answer.version == LIVE), max(removed, answer.removed)
         enough_nodes = len(placement.holders) >= placement.scheme.shards_to_read
         if enough_nodes and live == len(placement.holders):

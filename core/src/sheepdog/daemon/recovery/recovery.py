@@ -153,7 +153,9 @@ class Recovery:
             self._record = ChangeRecord(state, shards, standing.unsettled)
             if ask is not None:
                 self.batches = Batches(state, shards, placer, standing, self._index, self.pace, executor, batcher, ask)
-            self._purger = Purger(state, placer, executor, self._index, self.finder, standing, wanted, self.batches)
+            self._purger = Purger(
+                state, shards, placer, executor, self._index, self.finder, standing, wanted, self.batches
+            )
             self._aside = Aside(
                 state, standing, shards, placer, executor, self._index, self.finder.ring, self._keep.in_lanes
             )

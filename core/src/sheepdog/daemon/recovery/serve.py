@@ -13,7 +13,7 @@ from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.standing import Standing
-from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
+from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
@@ -109,7 +109,8 @@ class VersionServer:
                 answer(result, None, b"")
                 return
             view, count, version, vouched = found
-            variant = self._variant(key, version, vouched=vouched)
+            suspect = not length and version == LIVE and bool(shards.suspects((key,)))
+            variant = self._variant(key, version, vouched=vouched, suspect=suspect)
             if count < 0:
                 answer(Result.NO_OBJ, None, variant)
             else:
@@ -176,10 +177,18 @@ class VersionServer:
         shards.submit(prepare, done)
 
     def _variant(
-        self, key: ShardKey, version: int, *, vouched: bool, reserved: bool = False, as_asked: int = 0
+        self,
+        key: ShardKey,
+        version: int,
+        *,
+        vouched: bool,
+        suspect: bool = False,
+        reserved: bool = False,
+        as_asked: int = 0,
     ) -> bytes:
         lossy, removed = self._standing.progress.lossy, self._standing.removed_in(key.oid)
-        return VERSION.pack(version, lossy, removed, not vouched, self._busy(), reserved, as_asked)
+        doubted = SUSPECT if suspect else not vouched
+        return VERSION.pack(version, lossy, removed, doubted, self._busy(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """RECOVERY_POINT: result, variant and body of the answer, which tells the last epochs gathered."""

@@ -25,6 +25,7 @@ LIVE = 0xFFFFFFFF  # in place of the epoch of a set-aside version
 # whether the node that answers has clients at work, whether the shard is reserved, and what the question's flag says
 # (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
 VERSION = Struct("<4xIIIIHHI")
+SUSPECT = 2  # for "no checksums vouch", after a read of no bytes: the live shard is among ``Shards.suspects``
 
 
 class StaleIndex:

@@ -24,7 +24,6 @@ from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.recovery import Recovery
-from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError
@@ -69,6 +68,11 @@ class DamageWatch:
     @property
     def _integrity(self) -> Integrity | None:
         return None if self._shards is None else self._shards.store.integrity
+
+    @property
+    def is_unassessed(self) -> bool:
+        """Damage was found, and its shards are neither hidden nor reported as corrupt yet."""
+        return bool(self._corrupt) or (self._integrity is not None and self._integrity.alarmed)
 
     def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
         """For ``model.store_health``."""
@@ -223,7 +227,7 @@ class DamageWatch:
         live = 0  # it may have been created since the lists were made
         for node, index in zip(placement.holders, indexes(placement), strict=True):
             answer = await self._recovery.finder.ask(node, ShardKey(oid, index), placement, self._state.epoch, length=0)
-            live += answer.version == LIVE and not answer.corrupt
+            live += answer.is_intact
         return live >= placement.scheme.shards_to_read
 
 

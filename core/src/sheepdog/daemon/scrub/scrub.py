@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import random
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse, islice
@@ -125,6 +125,7 @@ class Scrubber:
         if self._shards is not None:
             self._shards.corrupt = self.found
             self._shards.in_repair = self._queue.__contains__
+            self._shards.suspects = self._suspects
             self._state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
@@ -135,6 +136,13 @@ class Scrubber:
                 self._queue[ShardKey(oid, index)] = reason
             if self._queue:
                 self._queued.set()
+
+    def _suspects(self, keys: Collection[ShardKey]) -> set[ShardKey]:
+        """See ``Shards.suspects``. A full list of unrepairable shards does not name all of them."""
+        unrepairable = self._notes.state.unrepairable
+        if self._damage.is_unassessed or len(unrepairable) >= LIST_MAX:
+            return set(keys)
+        return set(keys) & {*self._queue, *(ShardKey(oid, index) for oid, index, _ in unrepairable)}
 
     # ---- what others call
 

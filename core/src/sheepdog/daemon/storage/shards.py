@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -108,6 +108,8 @@ class Shards:
         """Told of every shard that was read and is not what was stored, also by those who read past this class."""
         self.in_repair: Callable[[ShardKey], bool] = lambda _: False
         """Whether the shard is corrupt, and another node may still replace it."""
+        self.suspects: Callable[[Collection[ShardKey]], set[ShardKey]] = lambda _: set()
+        """Those of the live shards that are known to be damaged, or that known damage may include. Reads nothing."""
 
     def replace(self, store: LocalStore) -> None:
         """Another store or engine takes over (format, conversion). Work under way still ends on the old one."""

@@ -1,0 +1,128 @@
+"""Cleanup keeps a stale shard while the shard that replaces it is known to be damaged."""
+
+import pytest
+import trio
+
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.recovery.purge import Purger
+from sheepdog.errors import StoreDamaged
+from sheepdog.model.ids import data_oid, is_data
+
+from .managing import MiB, api, write
+from .operations import run
+from .test_local_store import machines  # noqa: F401  a fixture
+
+OBJECTS = 8
+
+
+@pytest.fixture
+def stores(machines):  # noqa: F811
+    return machines.stores
+
+
+@pytest.fixture
+def purge(monkeypatch):
+    """No node cleans up until this list has an entry."""
+    allowed, original = [], Purger.purge
+
+    async def later(*arguments):
+        while not allowed:
+            await trio.sleep(0.1)
+        await original(*arguments)
+
+    monkeypatch.setattr(Purger, "purge", later)
+    return allowed
+
+
+def stale(stores):
+    return {key for store in stores.values() for key, _ in store.stale_keys() if is_data(key.oid)}
+
+
+async def handed_over(simulation, stores, purge, redundancy):
+    """A node joins. Returns a shard that it has taken over, of which another node has a stale version."""
+    purge.append(True)
+    await simulation.start(3)
+    await simulation.format(copies=3, shift=20)
+    await api(simulation, 0).create_volume("disk", OBJECTS * MiB, redundancy=redundancy)
+    for index in range(OBJECTS):
+        await write(simulation, "disk", index * MiB, b"x" * 8192)
+    await trio.sleep(5)
+    purge.clear()
+    await simulation.start(1)
+    await simulation.settled()
+    return min(key for key in stale(stores) if stores[3].exists(key))
+
+
+async def spoil(simulation, stores, *keys):
+    """The first block of the live shards goes bad, and the scrub finds that."""
+    for store in stores.values():
+        for key in filter(store.exists, keys):
+            store.engine.write(key, b"rotten", offset_bytes=0, durable=False)
+    scrubbers = [node.sheep.scrubber for node in simulation.running()]
+    for scrubber in scrubbers:
+        scrubber.start()
+    await simulation.until(lambda: all(one.status()["finished"] for one in scrubbers), "the scrub")
+    await trio.sleep(5)
+
+
+@pytest.mark.parametrize("redundancy", ["1", pytest.param("2:1", marks=pytest.mark.slow)])
+def test_corrupt_beyond_repair(stores, purge, redundancy):
+    """The stale shard is the last good data. The other stale shards go, and that one goes with its volume."""
+
+    async def scenario(simulation):
+        key = await handed_over(simulation, stores, purge, redundancy)
+        await spoil(simulation, stores, *(ShardKey(key.oid, index) for index in (REPLICA, 0, 1, 2)))
+        assert simulation.nodes[3].sheep.scrubber.status()["unrepairable"]
+        assert len({one.oid for one in stale(stores)}) > 1
+
+        purge.append(True)
+        await trio.sleep(30)
+        assert {one.oid for one in stale(stores)} == {key.oid}
+
+        await api(simulation, 0).delete_volume("disk")
+        await simulation.until(lambda: not stale(stores), "the cleanup", 700)
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.slow
+def test_corrupt_on_the_same_node(stores, purge):
+    """A stale version with a live one beside it is otherwise deleted without any question."""
+
+    async def scenario(simulation):
+        await handed_over(simulation, stores, purge, "1")
+        vid = (await api(simulation, 0).get_volume("disk")).vid
+        key = next(key for index in range(OBJECTS) if stores[0].exists(key := ShardKey(data_oid(vid, index))))
+        content = bytearray(MiB)
+        stores[0].read_into(key, memoryview(content), offset_bytes=0)
+        simulation.nodes[0].sheep.recovery.stale.retire(key, 1)
+        stores[0].create(key, content, offset_bytes=0, size_bytes=MiB, sparse=True, durable=True)
+        await spoil(simulation, stores, key)
+
+        purge.append(True)
+        await trio.sleep(30)
+
+        assert stale(stores) == {key}
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.slow
+def test_disk_that_awaits_its_repair(stores, purge, monkeypatch):
+    """The store has met a lost pack, and does not know yet which shards were in it."""
+
+    def postponed():
+        raise StoreDamaged("the repair takes long")
+
+    async def scenario(simulation):
+        key = await handed_over(simulation, stores, purge, "1")
+        with monkeypatch.context() as patch:
+            patch.setattr(stores[3].integrity, "repair", postponed)
+            stores[3].engine._disks.open[0].alarm.ring("a pack is missing")
+            purge.append(True)
+            await trio.sleep(30)
+            assert key in stale({number: stores[number] for number in range(3)})
+
+        await simulation.until(lambda: not stores[3].integrity.alarmed and not stale(stores), "the cleanup", 700)
+
+    run(scenario, setup="init")
