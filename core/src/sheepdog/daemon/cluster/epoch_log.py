@@ -10,7 +10,7 @@ which those hosts continued. The metadata tells which one counts (``MetadataKeep
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -218,6 +218,13 @@ class EpochLog:
                 return  # formatted meanwhile: these epochs are history of another cluster
             if record is not None:
                 await self._store(epoch, record)
+
+    async def try_complete(self, members: Callable[[], Sequence[NodeId]]) -> None:
+        """As ``complete``, but only logs a failure. STAT_CLUSTER tries again."""
+        try:
+            await self.complete(members())
+        except Exception as error:
+            logger.warning("older epochs could not be fetched: %s", error)
 
     async def _compare(self, members: Sequence[NodeId]) -> None:
         """Logged epochs that other members tell differently are replaced, until some in a row are the same.

@@ -33,6 +33,7 @@ from sheepdog.daemon.cluster.admission import (
     refusal,
 )
 from sheepdog.daemon.cluster.epoch_log import EpochLog
+from sheepdog.daemon.cluster.failed_changes import FailedChanges
 from sheepdog.daemon.cluster.known_volumes import KnownVolumes
 from sheepdog.daemon.cluster.local_volumes import inventory, local_states
 from sheepdog.daemon.cluster.messages import Fields, Greeting
@@ -110,6 +111,7 @@ class Membership(SessionKeeper):
         self._returned_hooks: list[Callable[[NodeId, Sequence[VdiState]], None]] = []
         self._members: dict[NodeId, Member] = {}  # in the order of joining
         self._absence = Absence(state, self.log, peers, backend, services.clock)
+        self._failed_changes = FailedChanges(self, sequencer, self.other_members)
         self._deciding: tuple[NodeId, int] | None = None
         self._nonce = 0
         self.admitted = False  # this sheep takes part, and has the state of the others
@@ -253,6 +255,7 @@ class Membership(SessionKeeper):
         self._members.clear()
         self.frozen.clear()
         self.sequencer.detach()
+        self._failed_changes.reset()
 
     # ---- events
 
@@ -345,7 +348,9 @@ class Membership(SessionKeeper):
                 self.frozen.drop(sender.greeting.nonce)
             elif kind == messages.STAMP:
                 await self.log.stamped(fields.get("e"))
-            elif kind != messages.PING:
+            elif kind == messages.FAILED:
+                self._failed_changes.delivered(event.sender, fields)
+            elif kind not in (messages.PING, messages.APPLIED):
                 logger.debug("node=%s sent the unknown message %r", event.sender.text, kind)
         except ProtocolError as error:
             logger.warning("node=%s sent an invalid message: %s", event.sender.text, error)
@@ -388,10 +393,10 @@ class Membership(SessionKeeper):
 
     def _judge(self, node: NodeId, nonce: int, reason: str | None) -> None:
         if reason is None:
-            self._send_soon(messages.WELCOME, node=node.pack(), nonce=nonce)
+            self.send_soon(messages.WELCOME, node=node.pack(), nonce=nonce)
         else:
             logger.warning("node=%s is refused: %s", node.text, reason)
-            self._send_soon(messages.REFUSE, node=node.pack(), nonce=nonce, why=reason)
+            self.send_soon(messages.REFUSE, node=node.pack(), nonce=nonce, why=reason)
 
     def _decided(self, node: NodeId) -> None:
         if self._deciding is not None and self._deciding[0] == node:
@@ -530,7 +535,7 @@ class Membership(SessionKeeper):
             else:
                 self._continue_epoch(ring)
         self._attach()
-        self._send_soon(messages.READY)
+        self.send_soon(messages.READY)
         self._fetch_epochs()
         logger.info("joined: epoch=%d status=%s members=%d", state.epoch, state.status.name, len(state.members))
 
@@ -626,7 +631,7 @@ class Membership(SessionKeeper):
         self._backend.recovery.membership_changed(old_ring, True)
         self._fetch_epochs()
         if self.oldest:
-            self._send_soon(messages.STAMP, e=self.log.stamp())
+            self.send_soon(messages.STAMP, e=self.log.stamp())
 
     def _witnesses(self) -> list[NodeId]:
         others = () if self.gateway else self.members()
@@ -687,10 +692,4 @@ class Membership(SessionKeeper):
 
     def _fetch_epochs(self) -> None:
         if self._tasks is not None and self.state.epoch:
-            self._tasks.start_soon(self._try_complete_epochs)
-
-    async def _try_complete_epochs(self) -> None:
-        try:
-            await self.complete_epochs()
-        except Exception as error:
-            logger.warning("older epochs could not be fetched: %s", error)  # STAT_CLUSTER tries again
+            self._tasks.start_soon(self.log.try_complete, self.other_members)

@@ -35,6 +35,8 @@ WELCOME = "welcome"
 REFUSE = "refuse"
 PING = "ping"  # means nothing: its sender measures how long it takes to come back
 STAMP = "stamp"  # the wall-clock time of an epoch, so that every member records the same
+FAILED = "failed"  # the sender could not apply the change at a position
+APPLIED = "applied"  # answers FAILED: the sender could
 
 Fields = dict[str, Any]  # Any: CBOR carries ints, bytes, text, lists and maps
 

@@ -2,6 +2,8 @@
 
 A *change* is a named map of fields that every member applies when it is delivered; the result of the sender's own
 application is what its ``submit`` returns. Appliers are deterministic: they see only replicated state and the fields.
+They refuse a change by a ``RequestError`` or ``ProtocolError``. Any other exception may have left this member with
+another state than the others (``failed_changes``).
 
 The *cluster-wide lock* is a turn in a queue that all members keep alike: claims queue in the order of delivery, the
 head acts, and its last broadcast (or its ``Left``) ends its turn. A change that is made under the lock counts only
@@ -103,6 +105,9 @@ class Sequencer:
         self._appliers: dict[str, Applier] = {}
         self.after: dict[str, Callable[[], None]] = {}
         """Is called after each change of that name, also a refused one, before its sender learns the result."""
+        self.failed: Callable[[str], Awaitable[None]] | None = None
+        """Is called with the name of a change that has failed here. It returns only if this member may continue."""
+        self._held: dict[str, tuple[float, str]] = {}  # name -> until when it is not sent, and why
         self._waiters: dict[int, _Waiter] = {}
         self._turns: dict[int, _Waiter] = {}
         self._tokens = itertools.count(1)
@@ -140,6 +145,13 @@ class Sequencer:
         for turn in turns:
             turn.settle(None, ClusterUnavailable("the cluster was formatted in the meantime"))
 
+    def hold_back(self, name: str, duration_s: float, why: str) -> None:
+        """Changes of that name are refused with ``ClusterUnavailable`` for so long, and are not sent."""
+        self._held[name] = anyio.current_time() + duration_s, why
+
+    def holds_back(self, name: str) -> bool:
+        return name in self._held and anyio.current_time() < self._held[name][0]
+
     # ---- sending
 
     async def submit(self, name: str, **fields: Any) -> Any:
@@ -155,6 +167,8 @@ class Sequencer:
     async def send(self, name: str, fields: messages.Fields, *, claim: int, release: bool) -> Any:
         """As ``submit``, under the lock whose claim has that token (0: without the lock)."""
         assert name in self._appliers, f"nobody applies {name}"
+        if self.holds_back(name):
+            raise ClusterUnavailable(self._held[name][1])
         if LOCK_STANDS.get() is None:
             permits.confirm()
         token = next(self._tokens)
@@ -251,6 +265,8 @@ class Sequencer:
                 except Exception as failure:
                     error = failure
                     logger.error("change %s of node=%s failed here", name, sender.text, exc_info=failure)
+                    if self.failed is not None:
+                        await self.failed(name)
             if (hook := self.after.get(name)) is not None:
                 hook()
             if claim.token and messages.integer(fields, "r"):

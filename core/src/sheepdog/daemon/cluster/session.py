@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
 
@@ -168,15 +169,34 @@ class SessionKeeper(ABC):
 
     async def _process(self, scope: anyio.CancelScope) -> None:
         while self._refusal is None and not self._give_up:
-            while not self._queue:
-                self._arrived = anyio.Event()
-                await self._arrived.wait()
+            await self.peek(0)
             event = self._queue.popleft()
             self.position += 1
             await self._handle(event)
             self.done = self.position
             self._tick()
         scope.cancel()
+
+    async def peek(self, index: int) -> Event:
+        """Waits for the event that has ``index`` others ahead of it to be handled. Only the handler calls this."""
+        while len(self._queue) <= index:
+            self._arrived = anyio.Event()
+            await self._arrived.wait()
+        return self._queue[index]
+
+    @contextmanager
+    def not_serving(self) -> Iterator[None]:
+        """Requests wait during the block, as they do while the session is in doubt. Only the handler uses this."""
+        alive, self.state.alive = self.state.alive, lambda: False
+        try:
+            yield
+        finally:
+            self.state.alive = alive
+
+    @property
+    def detection_s(self) -> float:
+        """See ``ClusterDriver.detection_s``."""
+        return self._driver.detection_s
 
     def _is_leaving(self, node: NodeId) -> bool:
         """Whether its ``Left`` waits to be handled."""
@@ -268,7 +288,7 @@ class SessionKeeper(ABC):
                     logger.warning("a message to the cluster is delayed: %s", error)
                     await anyio.sleep(RESEND_S)
 
-    def _send_soon(self, kind: str, **fields: object) -> None:
+    def send_soon(self, kind: str, **fields: object) -> None:
         """A message of that kind is broadcast, after what is being sent, before the session ends."""
         assert self._tasks is not None, "a message without a session"
         self._tasks.start_soon(self._send_all, [messages.message(kind, 0, **fields)])
