@@ -7,15 +7,16 @@ import trio
 
 from sheepdog.daemon.catalog import pending_children
 from sheepdog.daemon.catalog.renames import Renames
-from sheepdog.daemon.catalog.vdi_child import MARK_OFFSET, PendingChild
-from sheepdog.errors import ObjectNotFound, RequestError, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.daemon.catalog.vdi_child import MARK_OFFSET, ChildMaker, PendingChild
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.errors import ClusterUnavailable, ObjectNotFound, RequestError, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 
 from .guests import BLOCK, MiB
-from .managing import on_cluster, read, write
+from .managing import api, on_cluster, read, write
 from .operations import run
 from .test_deletion import check, family, fill, outage_in
 
@@ -130,3 +131,40 @@ def test_the_names_of_an_unfinished_rename_are_taken(monkeypatch):
         assert await read(simulation, "b", 0, 8) == b"precious"
 
     on_cluster(scenario)
+
+
+def test_completion_is_retried(monkeypatch):
+    """A snapshot's node dies, and a member is too slow for the first attempt to complete it. No command follows."""
+    confirm, attempts = Barrier.confirm, []
+
+    async def slow_at_first(barrier, **options):
+        attempts.append(barrier)
+        if len(attempts) == 1:
+            raise ClusterUnavailable("a member has not finished the volume's writes")
+        await confirm(barrier, **options)
+
+    async def scenario(simulation):
+        await family(simulation, 2)
+        reached = trio.Event()
+
+        async def stall(*_):
+            reached.set()
+            await trio.sleep_forever()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(ChildMaker, "complete", stall)
+            async with trio.open_nursery() as tasks:
+                tasks.start_soon(api(simulation, 3).take_snapshot, "disk", "t")
+                await reached.wait()
+                await simulation.kill(3)
+                tasks.cancel_scope.cancel()
+        monkeypatch.setattr(Barrier, "confirm", slow_at_first)
+        half_done = simulation.nodes[0].sheep.state.vdis.half_done
+        assert half_done
+
+        await simulation.until(lambda: not half_done, "the snapshot", 30)
+
+        assert len(attempts) == 2
+        assert await read(simulation, "disk", 0, BLOCK, snapshot="t") == b"a" * BLOCK
+
+    run(scenario, setup="init")

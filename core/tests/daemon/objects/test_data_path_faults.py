@@ -15,9 +15,9 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.primary import PlainChange
 from sheepdog.daemon.objects.unsettled import LOG_MAX, Unsettled
-from sheepdog.daemon.requests import connection
+from sheepdog.daemon.requests import connection, retries
 from sheepdog.daemon.requests.client import Client
-from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDeviceError
+from sheepdog.errors import ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid, inode_oid, ledger_oid, vid_of
 from sheepdog.model.inode import MAP_OFFSET
@@ -457,3 +457,32 @@ async def test_drain_waits_for_the_changes_before_it(make_store):
                 held[0]()
 
         assert seen == [b"new"]
+
+
+async def test_drain_after_a_map_write_whose_retries_ran_out(make_store, monkeypatch):
+    """The client gets EIO, but the primary may still make the change. A drain waits for it there."""
+    async with planes(2, make_store, sheepdog_transport) as sheep:
+        inode = inode_oid(vid_of(OID))
+        primary = primary_of(sheep, inode)
+        gateway = next(plane for plane in sheep if plane is not primary)
+        await gateway.objects.create(inode, 0, b"old")
+        monkeypatch.setattr(retries, "PATIENCE_S", -1.0)
+        intercept(primary, FORWARD_WRITE, refuse)
+        with pytest.raises(SheepdogError) as failure:
+            await gateway.objects.write(inode, MAP_OFFSET, bytes(4))
+        assert failure.value.result == Result.EIO
+        monkeypatch.undo()
+        late, order = [], []
+        primary.primary.queues.enter(inode, late.append, lambda _: order.append("change"))
+
+        async def drain():
+            await gateway.gateway.drain(vid_of(OID))
+            order.append("drain")
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(drain)
+            await anyio.wait_all_tasks_blocked()
+            with primary.batcher:
+                late[0](0)
+
+        assert order == ["change", "drain"] and not gateway.gateway.unanswered
