@@ -60,8 +60,9 @@ class Scene:
         await trio.sleep(3)
         return self
 
-    async def write(self, byte: bytes) -> None:
+    async def write(self, byte: bytes, gateway: int | None = None) -> None:
         client = self.simulation.client("writer")
+        client.gateway = gateway
         for index in range(OBJECTS):
             await client.write(data_oid(self.vid, index), 0, byte * SIZE)
 

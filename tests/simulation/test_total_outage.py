@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
 import trio
 
+from sheepdog.daemon.requests.probes import Probes
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Facts, Member, judge
 from sheepdog.testing.fakes.cluster import MemoryDriver, MemorySession
@@ -360,5 +362,69 @@ def test_return_that_the_outage_cuts_off(stopped):
         await scene.start(0, 1)
 
         assert f"after {scene.nodes[1].address} left" in await obstacle(scene)
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["member", "earlier member", "second crash", "late network"])
+def test_vote_before_the_join(monkeypatch, case):
+    """A crashed voter starts. Its vote lets the last host continue alone, which is gone before the voter has joined."""
+    joins, join = trio.Event(), MemoryDriver.join
+
+    @asynccontextmanager
+    async def join_later(*arguments):
+        await joins.wait()
+        async with join(*arguments) as session:
+            yield session
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        await simulation.kill(1 if case == "earlier member" else 0)
+        await trio.sleep(10)
+        await simulation.kill(0 if case == "earlier member" else 1)
+        with monkeypatch.context() as patch:
+            if case == "late network":
+                patch.setattr(Probes, "_call_afresh", lambda *_: trio.sleep_forever())
+            patch.setattr(MemoryDriver, "join", join_later)
+            await simulation.restart(1)
+            await trio.sleep(10)
+        await scene.write(b"2", gateway=2)
+        await trio.sleep(3)
+        await simulation.kill(2, power=True)
+        if case == "second crash":
+            await simulation.kill(1, power=True)
+            await scene.start(1)
+        await trio.sleep(10)
+        joins.set()
+        await scene.start(0)
+        await trio.sleep(2 * GRACE_S)
+
+        assert scene.waits(0) or await scene.read() == {b"2"}
+        assert f"with the vote of {scene.nodes[1].address}" in await obstacle(scene)
+        await scene.start(2)
+        await simulation.settled()
+        assert await scene.read() == {b"2"}
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_vote_for_hosts_that_are_present():
+    """A voter has restarted beside a running host. That host is back, so it can tell what has happened since."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        simulation.cluster.detection_s = 60  # as without a quorum
+        await simulation.kill(0)
+        await simulation.kill(1)
+        await simulation.restart(1)
+        await trio.sleep(0.5)
+        assert scene.nodes[1].identity.record.voted_with == scene.nodes[2].address
+        await scene.crash()
+        await trio.sleep(60)
+        await scene.start(1, 2)
+
+        await simulation.settled()
 
     run(scenario)

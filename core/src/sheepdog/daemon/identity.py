@@ -8,7 +8,7 @@ copy. ``storage.disk_identity`` keeps the record in a file and extends it to the
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 # How the last membership ended, see ``HostRecord.ending``.
@@ -35,6 +35,7 @@ class HostRecord:
     :param ending: ``CRASHED`` is stored while the sheep serves, so it is what remains after a crash. ``LEFT`` means
         that the cluster may have continued without this sheep. ``SHUT_DOWN`` means that all members stopped together.
     :param seen: what each host has announced, by address.
+    :param voted_with: the running hosts that may have had this one's vote since it served last, separated by blanks.
     """
 
     ctime: int = 0
@@ -44,6 +45,7 @@ class HostRecord:
     incomplete: bool = False
     ending: str = LEFT
     seen: Mapping[str, Seen] = field(default_factory=dict)
+    voted_with: str = ""
 
 
 class Identity:
@@ -71,6 +73,13 @@ class Identity:
         """
         self.record = record
         self.accepted = self.disks_moved = self.disk_lost = self.disk_outdated = False
+
+    def save_votes(self, voted_with: str) -> None:
+        """Stores that field of the record, and nothing else. The sheep may not have checked its directories yet.
+
+        :raises ConfigError: as ``save``.
+        """
+        self.record = replace(self.record, voted_with=voted_with)
 
     def disk_added(self, path: str) -> None:
         """The empty directory is a disk of this host, also after a restart."""

@@ -287,7 +287,7 @@ class Sheep:
             self._queues, self.scrubber.status, self.control.settings, self.peers.latencies,
         )  # fmt: skip
         self.directories = Directories(
-            self.state, self.control.membership, self.backend, self.peers, self.control.censuses, clock,
+            self.state, self.control.membership, self.backend, self.peers, probes, self.control.censuses, clock,
             parts.identity, parts.notes, self.stats, config.resume_after_s,
         )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)

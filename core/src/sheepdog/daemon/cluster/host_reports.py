@@ -44,6 +44,7 @@ class Report:
     incomplete: bool = False
     ending: str = LEFT
     resume_after_s: int = 0
+    voted_with: str = ""
 
     def pack(self) -> Fields:
         return asdict(self)

@@ -200,8 +200,9 @@ class Membership(SessionKeeper):
             self.state.install(epoch=epoch)
         if not self.gateway:
             await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
+        await self.guard.joining()
         self._nonce = self._random.getrandbits(64)  # tells one join from the next
-        metadata, server = await self.metadata.greeting(), await self._own_server()
+        metadata, server = await self.metadata.greeting(), await self.own_server()
         states, unfinished = inventory(self.state.vdis)
         first, *others = messages.inventory_chunks(states)
         greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata, server=server)

@@ -5,8 +5,9 @@ and the absent hosts cannot have served in a later epoch. The second is known in
 
 * More than half of the last epoch's members stopped in a ``dog cluster shutdown`` and have not served since.
 * The sheep are their own Raft voters. The present ones are a majority, so no epoch can have begun without one of them.
-  A sheep that crashed as a member voted for nothing afterwards. One that left on purpose may have voted for the epoch
-  without it, so the cluster waits unless that epoch is known.
+  A sheep that crashed as a member voted for nothing until it began to join again, and knows which hosts ran then
+  (``votes``). One that left on purpose may have voted for the epoch without it, so the cluster waits unless that epoch
+  is known.
 
 With an external coordination service any single host can continue alone, and the others cannot tell after a crash.
 
@@ -177,4 +178,8 @@ class Resume:
         for node, ending in endings.items():
             if ending == LEFT:
                 return f"the absent hosts may have continued after {node.text} left, and may have newer data"
+        absent = {node.text for node in self._membership.awaited()}
+        for node, report in reports.items():
+            if absent.intersection(report.voted_with.split()):
+                return f"the absent hosts may have continued with the vote of {node.text}, and may have newer data"
         return None

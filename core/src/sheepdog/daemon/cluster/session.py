@@ -246,7 +246,7 @@ class SessionKeeper(ABC):
         """``status`` of ``driver_status``; empty without a session."""
         return {} if self._session is None else await self._session.status()
 
-    async def _own_server(self) -> str | None:
+    async def own_server(self) -> str | None:
         """See ``Greeting.server``."""
         try:
             return (await self._driver.servers(self.state.me))[1] or ""

@@ -14,7 +14,7 @@ import anyio
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NODE_ID_BYTES, NodeId
 from sheepdog.wire.extensions import PROBE, PROBE_BACK
@@ -44,7 +44,7 @@ class Probes:
     def __init__(self, state: SheepState, peers: PeerPool, dispatcher: Dispatcher) -> None:
         self._state = state
         self._peers = peers
-        dispatcher.path(PROBE, _answer, force=True)
+        dispatcher.path(PROBE, self._answer, force=True)
         dispatcher.task(PROBE_BACK, self._probe_back, force=True, unlimited=True)
 
     async def reaches(self, node: NodeId, within_s: float, *, member: bool = True) -> bool:
@@ -87,6 +87,17 @@ class Probes:
             return Contact(not response.result, tuple(members), bool(response.variant[0]))
         return None
 
+    async def runs(self, node: NodeId) -> bool:
+        """Whether the node is a member of a running cluster, also of one that waits for its quorum."""
+        try:
+            response = await self._call_afresh(node, Request(PROBE))
+        except TransportError:
+            return False
+        return not response.result and bool(response.variant[0])
+
+    def _answer(self, connection: ClientConnection, request: Request) -> None:
+        connection.reply(request, 0, bytes([self._state.status is OK]))
+
     async def _probe_back(self, request: Request) -> Response:
         if len(request.body) < NODE_ID_BYTES:
             return Response(Result.INVALID_PARMS)
@@ -107,7 +118,3 @@ class Probes:
             return await pool.call(NodeId(node.address, node.port), request)
         finally:
             pool.forget(set())
-
-
-def _answer(connection: ClientConnection, request: Request) -> None:
-    connection.reply(request, 0)

@@ -23,6 +23,7 @@ from sheepdog.daemon.storage.identity_files import (
     host_file_path,
     pack_identity,
     read_host_file,
+    read_identity,
 )
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
@@ -40,7 +41,7 @@ def peers_of(record: HostRecord) -> list[str]:
 
 
 class FileIdentity(Identity):
-    """Writes nothing until the sheep serves, so a start that does not get that far leaves no trace."""
+    """Writes only its votes until the sheep serves, so a start that does not get that far changes nothing else."""
 
     def __init__(self, config: SheepConfig, storedir: StoreDirectory, found: Survey) -> None:
         super().__init__()
@@ -76,6 +77,12 @@ class FileIdentity(Identity):
                 self._saved = True
                 self._remove_markers()
             self._write_host_file()
+
+    def save_votes(self, voted_with: str) -> None:
+        with self._lock:
+            if (stored := read_identity(self.base)) is not None:
+                self._storedir.write_identity(pack_identity(replace(stored[0], voted_with=voted_with), stored[1]))
+            super().save_votes(voted_with)
 
     def disk_added(self, path: str) -> None:
         with self._lock:
