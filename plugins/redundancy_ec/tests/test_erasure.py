@@ -102,6 +102,19 @@ def test_encoded_in_parts(coder, data, length):
     assert {write.offset_bytes for write in writes} == {1024 // data}
 
 
+@pytest.mark.parametrize("data", [2, 4, 8, 16])
+def test_units_encoded_in_parts(coder, data):
+    """Every code has a stripe unit of 4 KiB, and a long write puts each unit where the data model says."""
+    content = random.Random(data).randbytes(2 * PART_BYTES + data * 4096)
+    rows = [b"".join(content[at : at + 4096] for at in range(k * 4096, len(content), data * 4096)) for k in range(data)]
+    scheme = ErasureFactory(coder).scheme(policy_of(data, 2), data + 2).with_unit(4096)
+
+    writes = scheme.split(content, offset_bytes=3 * data * 4096)
+
+    assert [bytes(write.data) for write in writes] == rows + make_coder("python").encode(make_code(data, 2), rows)
+    assert {write.offset_bytes for write in writes} == {3 * 4096}
+
+
 def test_every_loss_of_two_of_six(coder):
     """4:2 survives the loss of any two shards, whole and in part."""
     scheme = ErasureFactory(coder).scheme(0x22, 6)

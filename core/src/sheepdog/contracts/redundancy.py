@@ -96,6 +96,17 @@ class RedundancyScheme(ABC):
         """
         return 0
 
+    def with_unit(self, unit_bytes: int) -> RedundancyScheme | None:
+        """The same code with another stripe unit, or ``None`` if it has only its own layout (since API 1.3).
+
+        Unit ``n`` of an object is then stored as it is, as unit ``n // shards_to_read`` of shard
+        ``n % shards_to_read``. Core relies on that to read one shard for a small read, and to write only the changed
+        units and the parity. ``rebuild`` and ``verify`` must not depend on the unit.
+
+        :param unit_bytes: a power of two. Every object is a whole number of such stripes.
+        """
+        return None
+
     def verify(self, parts: Mapping[int, Buffer]) -> bool:
         """Whether whole shards agree with each other (all shards given)."""
         return len({bytes(part) for part in parts.values()}) <= 1

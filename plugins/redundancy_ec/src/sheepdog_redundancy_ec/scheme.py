@@ -1,9 +1,9 @@
 """The d:p scheme: where each byte of an object lies in the shards.
 
-A stripe is 512 bytes of the object. It is cut into d strips of w = 512/d bytes; p parity strips of w bytes are computed
-from them. Shard k holds strip k of stripe 0, 1, 2, ... in a row. So byte b of the object is byte
-``(b // 512) * w + b % w`` of shard ``(b % 512) // w``, and parity at one place of a shard depends on the same place of
-the others only: any range of shards can be decoded by itself.
+A stripe is d units of w bytes of the object; p parity units of w bytes are computed from them. In the classic layout a
+stripe has 512 bytes, and ``with_unit`` sets w instead. Shard k holds unit k of stripe 0, 1, 2, ... in a row. So byte b
+of the object is byte ``b // (d * w) * w + b % w`` of shard ``b // w % d``, and parity at one place of a shard depends
+on the same place of the others only: any range of shards can be decoded by itself.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from sheepdog.api import (
 from sheepdog_redundancy_ec.coders import Coder, fastest_coder
 from sheepdog_redundancy_ec.galois import POLYNOMIAL, make_code
 
-STRIPE_BYTES = 512
+STRIPE_BYTES = 512  # of the classic layout
 PART_BYTES = 256 << 10  # are encoded as soon as they are cut, while the processor still has them in its cache
 DATA_STRIPS = (2, 4, 8, 16)
 PARITY_MAX = 15
@@ -44,19 +44,24 @@ def unpack_policy(policy: int) -> tuple[int, int]:
 
 
 class ErasureScheme(RedundancyScheme):
-    """``data`` + ``parity`` strips."""
+    """``data`` + ``parity`` strips.
 
-    __slots__ = ("_code", "_coder", "_data", "_shards", "_strip_bytes")
+    :param unit_bytes: 0 for the classic layout.
+    """
 
-    def __init__(self, data: int, parity: int, coder: Coder) -> None:
+    __slots__ = ("_code", "_coder", "_data", "_shards", "_strip_bytes", "_stripe_bytes", "_with_units")
+
+    def __init__(self, data: int, parity: int, coder: Coder, unit_bytes: int = 0) -> None:
         self._code = make_code(data, parity)
         self._coder = coder
         self._data = data
         self._shards = data + parity
-        self._strip_bytes = STRIPE_BYTES // data
+        self._strip_bytes = unit_bytes or STRIPE_BYTES // data
+        self._stripe_bytes = self._strip_bytes * data
+        self._with_units: dict[int, ErasureScheme] = {}
 
     def __repr__(self) -> str:
-        return f"ErasureScheme({self._data}:{self._code.parity})"
+        return f"ErasureScheme({self._data}:{self._code.parity}, unit_bytes={self._strip_bytes})"
 
     @property
     def policy(self) -> int:
@@ -78,16 +83,23 @@ class ErasureScheme(RedundancyScheme):
     def field_polynomial(self) -> int:
         return POLYNOMIAL
 
+    def with_unit(self, unit_bytes: int) -> RedundancyScheme | None:
+        if unit_bytes <= 0 or PART_BYTES % (unit_bytes * self._data):
+            return None
+        if unit_bytes not in self._with_units:
+            self._with_units[unit_bytes] = ErasureScheme(self._data, self._code.parity, self._coder, unit_bytes)
+        return self._with_units[unit_bytes]
+
     def shard_bytes(self, object_bytes: int) -> int:
-        return -(-object_bytes // STRIPE_BYTES) * self._strip_bytes
+        return -(-object_bytes // self._stripe_bytes) * self._strip_bytes
 
     def widen(self, offset_bytes: int, length_bytes: int) -> tuple[int, int]:
-        start = offset_bytes // STRIPE_BYTES * STRIPE_BYTES
-        end = -(-(offset_bytes + length_bytes) // STRIPE_BYTES) * STRIPE_BYTES
+        start = offset_bytes // self._stripe_bytes * self._stripe_bytes
+        end = -(-(offset_bytes + length_bytes) // self._stripe_bytes) * self._stripe_bytes
         return start, end - start
 
     def split(self, data: Buffer, *, offset_bytes: int) -> Sequence[ShardWrite]:
-        assert offset_bytes % STRIPE_BYTES == 0 and len(data) % STRIPE_BYTES == 0 and len(data), (
+        assert offset_bytes % self._stripe_bytes == 0 and len(data) % self._stripe_bytes == 0 and len(data), (
             offset_bytes,
             len(data),
         )
@@ -104,8 +116,12 @@ class ErasureScheme(RedundancyScheme):
     def _needed(self, offset: int, length: int) -> dict[int, tuple[int, int]]:
         """Data shard -> (first byte, byte after the last) of its file that the range covers."""
         width = self._strip_bytes
-        first_stripe, first_byte = divmod(offset, STRIPE_BYTES)
-        last_stripe, last_byte = divmod(offset + length - 1, STRIPE_BYTES)
+        unit, inside = divmod(offset, width)
+        if inside + length <= width:
+            start = unit // self._data * width + inside
+            return {unit % self._data: (start, start + length)}
+        first_stripe, first_byte = divmod(offset, self._stripe_bytes)
+        last_stripe, last_byte = divmod(offset + length - 1, self._stripe_bytes)
         first_strip, first_inside = divmod(first_byte, width)
         last_strip, last_inside = divmod(last_byte, width)
         needed = {}
@@ -159,15 +175,15 @@ class ErasureScheme(RedundancyScheme):
             if high - low == length_bytes:  # inside one strip
                 start, data = got[index]
                 return memoryview(data)[low - start : high - start]
-        first_stripe = offset_bytes // STRIPE_BYTES
-        last_stripe = (offset_bytes + length_bytes - 1) // STRIPE_BYTES
-        result = memoryview(bytearray((last_stripe - first_stripe + 1) * STRIPE_BYTES))
+        first_stripe = offset_bytes // self._stripe_bytes
+        last_stripe = (offset_bytes + length_bytes - 1) // self._stripe_bytes
+        result = memoryview(bytearray((last_stripe - first_stripe + 1) * self._stripe_bytes))
         for index, (low, high) in needed.items():
             start, data = got[index]
             self._place(
                 result, memoryview(data)[low - start : high - start], index, low - first_stripe * self._strip_bytes
             )
-        skip = offset_bytes - first_stripe * STRIPE_BYTES
+        skip = offset_bytes - first_stripe * self._stripe_bytes
         return result[skip : skip + length_bytes]
 
     def _place(self, result: memoryview, data: memoryview, index: int, position: int) -> None:
@@ -177,15 +193,15 @@ class ErasureScheme(RedundancyScheme):
         tail = (len(data) - head) % width
         if head:
             stripe, inside = divmod(position, width)
-            target = stripe * STRIPE_BYTES + index * width + inside
+            target = stripe * self._stripe_bytes + index * width + inside
             result[target : target + head] = data[:head]
         whole = len(data) - head - tail
         if whole:
             first = (position + head) // width
-            stripes = result[first * STRIPE_BYTES : (first + whole // width) * STRIPE_BYTES]
+            stripes = result[first * self._stripe_bytes : (first + whole // width) * self._stripe_bytes]
             scatter_strip(stripes, data[head : head + whole], index, self._data, width)
         if tail:
-            target = (position + head + whole) // width * STRIPE_BYTES + index * width
+            target = (position + head + whole) // width * self._stripe_bytes + index * width
             result[target : target + tail] = data[head + whole :]
 
     def rebuild(self, index: int, parts: Mapping[int, Buffer]) -> Buffer:

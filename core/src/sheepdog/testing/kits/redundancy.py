@@ -210,6 +210,32 @@ class RedundancyKit:
 
             assert plan is not None and sum(source.length_bytes for source in plan) == span[1]
 
+    @_relaxed
+    @given(unit=st.sampled_from([512, 4096]), seed=st.integers(0, 1 << 32))
+    def test_stripe_unit(self, factory: RedundancyFactory, unit: int, seed: int) -> None:
+        """With a stripe unit, the units of an object lie on the data shards in turn, and any range can be decoded."""
+        chance = random.Random(seed)
+        for code in self._schemes(factory):
+            if (scheme := code.with_unit(unit)) is None:
+                continue
+            need = scheme.shards_to_read
+            assert (scheme.policy, scheme.shards, need) == (code.policy, code.shards, code.shards_to_read)
+            stored = StoredObject(scheme, size := 3 * need * unit)
+            stored.fill(seed)
+            edges = [chance.randrange(3 * need) * unit + chance.choice((0, 1, unit // 2, unit - 1)) for _ in range(2)]
+            offset, length = min(edges), chance.choice((1, unit - min(edges) % unit, max(edges) + 1 - min(edges)))
+            stored.write(chance.randbytes(length), offset)
+
+            units = [stored.plain[at : at + unit] for at in range(0, size, unit)]
+            assert stored.shards[:need] == [b"".join(units[index::need]) for index in range(need)]
+            assert code.verify(dict(enumerate(stored.shards)))
+            plan = scheme.plan_read(offset, length, range(scheme.shards)) or ()
+            touched = range(offset // unit, (offset + length - 1) // unit + 1)
+            assert sorted(part.index for part in plan) == sorted({number % need for number in touched})
+            assert sum(part.length_bytes for part in plan) == length
+            for available in (range(scheme.shards), *self._sets(scheme, seed, most=2)):
+                assert stored.read(offset, length, available) == stored.plain[offset : offset + length]
+
     def test_too_few_shards(self, factory: RedundancyFactory) -> None:
         """With one shard less than needed the whole cannot be read, and the scheme says so beforehand."""
         for scheme in self._schemes(factory):
