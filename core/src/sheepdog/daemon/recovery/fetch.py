@@ -38,6 +38,7 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import TransportError
+from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 
@@ -184,7 +185,7 @@ class Finder(Asker):
         trouble: TransportError | None = None
         fellows: set[NodeId] | None = None
         removed = 0
-        for older in range(epoch, epoch - 1 if live_only else 0, -1):
+        for older in range(epoch, epoch - 1 if live_only else self._coded_since(oid, placement) - 1, -1):
             ring = await self.ring(older)
             if ring is None:
                 continue
@@ -258,6 +259,8 @@ class Finder(Asker):
         for node in self._state.ring.with_disks:
             self._still(epoch)
             answer = await self.ask(node.id, key, placement, 1, length=0)
+            if answer.version < self._coded_since(oid, placement):
+                continue
             if since and not await self._moved_here(node.id, answer.version, since):
                 continue
             if answer.version > newest:
@@ -279,6 +282,14 @@ class Finder(Asker):
                     found.own = answer.version
                 break
         return found
+
+    def _coded_since(self, oid: int, placement: Placement) -> int:
+        """The first epoch whose shards fit the present ones. A move has staged them in the epoch before its switch.
+
+        An older shard, which a node has kept while it was away, has the same key but may have another code or unit.
+        """
+        known = None if placement.identical else self._state.vdis.get(vid_of(oid))
+        return max(known.revision - 1, 1) if known is not None else 1
 
     async def _moved_here(self, node: NodeId, version: int, since: int) -> bool:
         """What ``node`` set aside was valid in epoch ``since``, though it does not count among the holders of then.
