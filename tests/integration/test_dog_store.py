@@ -109,6 +109,28 @@ def test_several_nodes(fresh_cluster, tmp_path, redundancy, thin):
 
 
 @pytest.mark.slow
+def test_clone_of_another_layout(fresh_cluster, tmp_path):
+    """Each object is decoded as its own vid says: a clone keeps its classic stripes when its parent gets a unit."""
+    cluster = fresh_cluster(3, redundancy="2:1", thin=False)
+    cluster.format()
+    content = bytearray(fill(cluster, "disk", 1, size=SIZE))
+    cluster.dog("vdi", "snapshot", "-s", "base", "disk")
+    cluster.dog("vdi", "clone", "-s", "base", "disk", "clone")
+    cluster.dog("cluster", "thin", "convert", "-f")
+    cluster.wait_recovered()
+    cluster.dog("vdi", "move", "disk", "-c", "2:1")
+    write(cluster, "clone", 5000, pattern(2, 100))
+    content[5000:5100] = pattern(2, 100)
+    assert b"unit   4 KB" in cluster.dog("vdi", "info", "disk").stdout
+    assert b"unit   classic" in cluster.dog("vdi", "info", "clone").stdout
+    cluster.dog("cluster", "shutdown")
+    for sheep in cluster.sheep:
+        sheep.end(signal.SIGCONT)
+
+    assert exported(tmp_path, "clone", *(sheep.directory for sheep in cluster.sheep[1:])) == (content, [])
+
+
+@pytest.mark.slow
 def test_damage_on_each_host(fresh_cluster, tmp_path):
     """Two replicas with different bad blocks give the whole volume, and so does an index that a node has set aside."""
     cluster = fresh_cluster(2, redundancy="2", thin=True)

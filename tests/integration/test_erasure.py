@@ -116,6 +116,27 @@ def test_partial_writes(cluster):
     assert read_all(cluster, "partial", node=3) == content
 
 
+@pytest.mark.parametrize("thin", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["thin", "classic"])
+def test_layout(fresh_cluster, thin):
+    """A thin cluster stores units of 4 KiB and says so. A classic one has stripes of 512 bytes."""
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1", thin=thin)
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "4M")
+    content = bytearray(random.Random(1).randbytes(4 * MiB))
+    write(cluster, "alpha", 0, bytes(content))
+    for node, (at, length) in enumerate(((4 * KiB, 4 * KiB), (9000, 100), (20 * KiB, 9 * KiB))):
+        content[at : at + length] = pattern(at, length)
+        write(cluster, "alpha", at, pattern(at, length), node=node)
+
+    unit, oid = 4 * KiB if thin else 256, data_oid(vid_of_name(cluster, "alpha"), 0)
+    for index in (0, 1):
+        expected = b"".join(content[at : at + unit] for at in range(index * unit, 4 * MiB, 2 * unit))
+        assert strip(cluster, oid, index).content() == expected
+    cluster.dog("vdi", "check", "alpha")
+    shown = cluster.dog("vdi", "info", "alpha").stdout.decode()
+    assert f"Redundancy    2:1\nStripe unit   {'4 KB' if thin else 'classic'}\n" in shown
+
+
 # ---- check
 
 

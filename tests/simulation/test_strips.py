@@ -13,6 +13,7 @@ from .cases import seeds, slow_except
 from .test_faults import FAULTS, judge, killed, mixed
 
 POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
+SECTOR_BYTES = 512
 
 
 @pytest.fixture(autouse=True)
@@ -25,17 +26,22 @@ def _eager(monkeypatch):
 class StripedWorkload(Workload):
     """Judges strips in place of copies."""
 
-    def __init__(self, *arguments, **options):
-        """A read beside a write of the same sector may have one strip from before it, and one from after it."""
-        super().__init__(*arguments, **options)
-        self._verifier.atomic_bytes = STRIP_BYTES
+    unit_bytes = 0
+
+    async def prepare(self, copies):
+        """Without a unit, a read beside a write of a sector may have one strip from before it, and one from after."""
+        await super().prepare(copies)
+        state = self.simulation.running()[0].sheep.state
+        self.unit_bytes = 4096 if state.thin and "stripe-units" in state.features.on else 0
+        self._verifier.atomic_bytes = SECTOR_BYTES if self.unit_bytes else STRIP_BYTES
 
     def check_disks(self):
-        self._verifier.atomic_bytes = 2 * STRIP_BYTES  # no write is in flight any more
+        self._verifier.atomic_bytes = SECTOR_BYTES  # no write is in flight any more
         super().check_disks()
 
     def _stored(self, oid):
         scheme = sheepdog_redundancy().scheme(POLICY, STRIPS)
+        scheme = scheme.with_unit(self.unit_bytes) if self.unit_bytes else scheme
         size = 1 << self.shift
         strips = {place: bytearray(scheme.shard_bytes(size)) for place in range(STRIPS)}
         for place, number in enumerate(self.simulation.copies_of(oid, STRIPS)):
@@ -75,6 +81,14 @@ def run(seed, faults, guests, **options):
 def test_order_that_is_lent(faults, guests, seed):
     """With one guest faults strike during long leases, with three while the order goes back and forth."""
     run(seed, faults, guests)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-2"))
+@pytest.mark.parametrize("guests", [1, 3])
+def test_classic_stripes(guests, seed):
+    """The same with stripes of 512 bytes, where a write of whole sectors reads nothing and changes every strip."""
+    run(seed, mixed, guests, setup="classic")
 
 
 @pytest.mark.parametrize("seed", slow_except([15, 26], 26))

@@ -144,7 +144,8 @@ class Control:
         CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis: Vdis = Vdis(
             state, self.membership, self.sequencer, self.barrier, objects, backend, peers, clock, spawn,
-            self.codings.bind, lambda name, zones: self.classes.use(name, zones), self.settings, self.jobs,
+            self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones),
+            self.settings, self.jobs,
         )  # fmt: skip
         attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)

@@ -14,6 +14,7 @@ import cbor2
 
 from sheepdog.contracts.redundancy import RedundancyFactory, RedundancyScheme
 from sheepdog.errors import ConfigError, ProtocolError
+from sheepdog.model.ids import is_data
 
 COPIES = "copies"  # the plugin of policy 0, whatever else is installed
 
@@ -85,6 +86,28 @@ class Schemes:
             f"the policy 0x{policy:02x} is claimed by {names}: select one with 'dog vdi create --redundancy NAME' "
             "for new volumes, and with 'sheep --redundancy NAME' for older ones"
         )
+
+
+def unit_of(oid: int, unit_shift: int) -> int:
+    """The bytes of the stripe unit of an object whose vid has this shift; 0 for the plugin's own layout.
+
+    Only data objects have the unit. An attribute has the hash of a name in place of a vid, and so outlives that vid.
+    """
+    return 1 << unit_shift if unit_shift and is_data(oid) else 0
+
+
+def scheme_for(oid: int, code: RedundancyScheme, unit_shift: int) -> RedundancyScheme:
+    """The layout of an object whose vid has this code and this stripe unit. Nothing else derives one.
+
+    :raises ConfigError: the plugin lacks the unit. Its own layout would put the bytes in other places.
+    """
+    unit_bytes = unit_of(oid, unit_shift)
+    scheme = code.with_unit(unit_bytes) if unit_bytes else code
+    if scheme is None:
+        raise ConfigError(
+            f"the redundancy plugin of policy 0x{code.policy:02x} has no stripe unit of {unit_bytes} bytes; upgrade it"
+        )
+    return scheme
 
 
 def missing(coding: Coding) -> str:

@@ -151,15 +151,15 @@ class SheepState:
         name = self.vdis.placing.class_of_object(self.ring, oid)
         return tuple(path for path, its in self.disk_classes.items() if its == name) if name else ()
 
-    def anchor_record(self, vid: int, disk_class: str = "") -> bytes:
-        """What the inode has to say of its anchor, its class, the revision of its redundancy and its origins.
+    def anchor_record(self, vid: int, new: VdiState | None = None) -> bytes:
+        """What the inode has to say of its anchor, its class, its stripe unit and revision, and its origins.
 
-        :param disk_class: of a new volume, which the table does not have yet.
+        :param new: the state of a new volume, which the table does not have yet.
         """
         record = anchors.pack_record(self.ctime, vid, self.vdis.anchors.get(vid, 0))
-        disk_class = disk_class or self.vdis.placing.first_class(vid)
-        known = self.vdis.get(vid) or VdiState(vid)
-        scheme = anchors.pack_scheme(self.ctime, vid, known.revision, known.copies, known.copy_policy)
+        disk_class = (new.disk_class if new else "") or self.vdis.placing.first_class(vid)
+        known = new or self.vdis.get(vid) or VdiState(vid)
+        scheme = anchors.pack_scheme(self.ctime, vid, known.revision, known.copies, known.copy_policy, known.unit_shift)
         origins = anchors.pack_origins(self.ctime, vid, self.vdis.placing.origins_of(vid))
         return record + anchors.pack_class(self.ctime, vid, disk_class) + scheme + origins if self.thin else record
 

@@ -46,7 +46,8 @@ class VdiPicture:
 
 
 def _with_scheme(state: VdiState, source: VdiState) -> VdiState:
-    return replace(state, copies=source.copies, copy_policy=source.copy_policy, revision=source.revision)
+    state = replace(state, copies=source.copies, copy_policy=source.copy_policy, unit_shift=source.unit_shift)
+    return replace(state, revision=source.revision)
 
 
 class VdiTable:
@@ -69,8 +70,8 @@ class VdiTable:
         self._families = Families()
         self._states: Mapping[int, VdiState] = self._families.states
         self._locked: set[int] = set()  # volumes of which somebody has a lock
-        self.schemes: dict[int, tuple[int, int, int]] = {}
-        """(copies, copy policy, block size shift) of known volumes, for the data path to look up."""
+        self.schemes: dict[int, tuple[int, int, int, int]] = {}
+        """(copies, copy policy, block size shift, unit shift) of known volumes, for the data path to look up."""
         self.anchors: dict[int, int] = {}
         """Of the volumes that are not their own anchor (``model.anchors``)."""
         self.placing = Placing(self.anchors)
@@ -104,7 +105,8 @@ class VdiTable:
 
     def scheme_of(self, vid: int) -> tuple[int, int, int] | None:
         """(copies, copy policy, block size shift) of a known volume; ``None``: use the defaults of the cluster."""
-        return self.schemes.get(vid)
+        scheme = self.schemes.get(vid)
+        return scheme and scheme[:3]
 
     def readonly(self, vid: int) -> bool:
         """Whether data objects of this volume must not change any more, because it is a snapshot."""
@@ -184,14 +186,21 @@ class VdiTable:
     def __len__(self) -> int:
         return len(self._states)
 
-    def put(self, state: VdiState) -> None:
-        """``state`` replaces what was known of its vid; the bitmaps stay, as do its placement and a known name."""
+    def put(self, state: VdiState, *, exact_unit: bool = False) -> None:
+        """``state`` replaces what was known of its vid; the bitmaps stay, as do its placement and a known name.
+
+        :param exact_unit: otherwise the stripe unit of the same code and revision stays, because a state that is made
+            from a header or from a client's request lacks it.
+        """
         vid = state.vid
         known = self._states.get(vid)
         if known is not None and known.name and not state.name and not state.deleted:
             state = replace(state, name=known.name, snap_id=known.snap_id)
         if known is not None and known.revision > state.revision:
             state = _with_scheme(state, known)
+        if known is not None and known.unit_shift and not (state.unit_shift or exact_unit):
+            same = (known.revision, known.copy_policy) == (state.revision, state.copy_policy)
+            state = replace(state, unit_shift=known.unit_shift) if same else state
         if vid in self.anchors and state.anchor != self.anchors[vid]:
             state = replace(state, anchor=self.anchors[vid])  # objects have been placed by it
         elif state.anchor and vid not in self.anchors:
@@ -214,7 +223,7 @@ class VdiTable:
             self.abandoned.pop(vid, None)
         else:
             self._locked.discard(vid)
-        scheme = (state.copies, state.copy_policy, state.block_size_shift)
+        scheme = (state.copies, state.copy_policy, state.block_size_shift, state.unit_shift)
         if self.schemes.get(vid) != scheme or state.snapshot != (vid in self.snapshots):
             self.edition = object()
         self.schemes[vid] = scheme

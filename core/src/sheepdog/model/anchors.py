@@ -7,7 +7,7 @@ the conversion of its cluster. The anchor of a vid never changes.
 
 The inode records it together with a checksum over the cluster's identity, so that an inode which is copied to another
 cluster has no anchor there. The disk class that the volume was created in follows in the same way, and then
-the redundancy that a move has given it, and the origins of a clone (``model.overlays``).
+its stripe unit with the redundancy that a move has given it, and the origins of a clone (``model.overlays``).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _CHECKED = Struct("<QII")  # ctime, vid, anchor
 RECORD_OFFSET = 616  # in the inode
 _CLASS = Struct(f"<{NAME_BYTES_MAX}sI")  # name, checksum
 _CLASS_OFFSET = RECORD_OFFSET + _RECORD.size
-_SCHEME = Struct("<IBB2xI")  # revision, copies, policy, checksum
+_SCHEME = Struct("<IBBBxI")  # revision, copies, policy, shift of the stripe unit, checksum
 _SCHEME_OFFSET = _CLASS_OFFSET + _CLASS.size
 _ORIGINS = Struct(f"<{ORIGINS_MAX}I")  # a checksum follows
 _ORIGINS_OFFSET = _SCHEME_OFFSET + _SCHEME.size
@@ -51,20 +51,19 @@ def recorded_class(inode: Buffer, ctime: int, vid: int) -> str:
     return name if record == pack_class(ctime, vid, name) else ""
 
 
-def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int) -> bytes:
-    """What follows the class's record. Zeros for a vid that has the redundancy with which it was made."""
-    if not revision:
+def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int, unit_shift: int = 0) -> bytes:
+    """What follows the class's record. Zeros for a vid whose header has always said all of its redundancy."""
+    if not revision and not unit_shift:
         return bytes(_SCHEME.size)
-    return _SCHEME.pack(
-        revision, copies, policy, zlib.crc32(_CHECKED.pack(ctime, vid, revision) + bytes([copies, policy]))
-    )
+    checked = _CHECKED.pack(ctime, vid, revision) + bytes([copies, policy, unit_shift][: 3 if unit_shift else 2])
+    return _SCHEME.pack(revision, copies, policy, unit_shift, zlib.crc32(checked))
 
 
-def recorded_scheme(inode: Buffer, ctime: int, vid: int) -> tuple[int, int, int] | None:
-    """The revision, copies and policy that the beginning of an inode states, if it does."""
+def recorded_scheme(inode: Buffer, ctime: int, vid: int) -> tuple[int, int, int, int] | None:
+    """The revision, copies, policy and shift of the stripe unit that the beginning of an inode states, if it does."""
     record = bytes(inode[_SCHEME_OFFSET:_ORIGINS_OFFSET]).ljust(_SCHEME.size, b"\0")
-    scheme = _SCHEME.unpack(record)[:3]
-    return scheme if scheme[0] and record == pack_scheme(ctime, vid, *scheme) else None
+    scheme = _SCHEME.unpack(record)[:4]
+    return scheme if any(record) and record == pack_scheme(ctime, vid, *scheme) else None
 
 
 def pack_origins(ctime: int, vid: int, origins: tuple[int, ...]) -> bytes:

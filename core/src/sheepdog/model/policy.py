@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.limits import COPIES_MAX, DATA_STRIPS, PARITY_STRIPS_MAX
 
+UNIT_SHIFT = 12  # of the stripe unit that new volumes get: one block of a guest and of the store
+UNIT_SHIFT_MAX = 16  # sixteen such units are the smallest object
+
 _TEXT = re.compile(r"(\d{1,3})(?::(\d{1,3}))?", re.ASCII)
 
 
@@ -43,15 +46,20 @@ class CopyPolicy:
 
     ``CopyPolicy(0, 0)`` stands for "not said", as in requests that want the cluster's default.
 
+    :param unit_shift: log2 of the stripe unit of data objects; 0 for the plugin's own layout, such as stripes of 512
+        bytes. Only the nodes know it (``VdiState``): neither the text nor a client's request has it.
     :raises InvalidParameters: numbers that the data model forbids.
     """
 
     copies: int
     policy: int = 0
+    unit_shift: int = 0
 
     def __post_init__(self) -> None:
         if not 0 <= self.copies <= COPIES_MAX:
             raise InvalidParameters(f"{self.copies} copies (0 to {COPIES_MAX})")
+        if not 0 <= self.unit_shift <= (UNIT_SHIFT_MAX if self.policy else 0):
+            raise InvalidParameters(f"no stripe unit 2^{self.unit_shift} with policy 0x{self.policy:02x}")
         if self.policy:
             if self.policy != policy_byte(self.data, parity_strips(self.policy)):
                 raise InvalidParameters(f"no copy policy 0x{self.policy:02x}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ class Pass(IntEnum):
 
 
 def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPolicy:
-    """Two erasure codes would use the same keys for different shards, so a move between them leads through these."""
+    """Two codes or stripe units would use the same keys for different shards, so a move leads through these."""
     parity = max(parity_strips(code.policy) for code in (wanted, *codes))
     return CopyPolicy(min(parity + 1, wanted.copies))
 
@@ -38,13 +39,14 @@ class Intent(NamedTuple):
     @classmethod
     def new(cls, random_bits: int, redundancy: CopyPolicy | None, former: CopyPolicy | None) -> Intent:
         """:param random_bits: 48 of them."""
-        return cls(f"{random_bits:012x}" + (f"{former.copies:02x}{former.policy:02x}" if former else ""), redundancy)
+        numbers = [former.copies, former.policy, former.unit_shift][: 3 if former.unit_shift else 2] if former else []
+        return cls(f"{random_bits:012x}{bytes(numbers).hex()}", redundancy)
 
     @property
     def former(self) -> CopyPolicy | None:
         """The redundancy that the volume had before this move, and before the unfinished ones that it replaces."""
         try:
-            return CopyPolicy(*bytes.fromhex(self.token[12:])) if len(self.token) == 16 else None
+            return CopyPolicy(*bytes.fromhex(self.token[12:])) if len(self.token) in (16, 18) else None
         except (ValueError, InvalidParameters):
             return None
 
@@ -54,17 +56,22 @@ class Intent(NamedTuple):
         return self.redundancy is not None and self.redundancy == self.former
 
     def pack(self) -> str:
-        """Returns the text of the setting."""
-        return self.token if self.redundancy is None else f"{self.token} {self.redundancy}"
+        """Returns the text of the setting. Only a cluster with the feature ``stripe-units`` has a third field."""
+        if self.redundancy is None:
+            return self.token
+        unit_shift = self.redundancy.unit_shift
+        return f"{self.token} {self.redundancy}" + (f" {unit_shift}" if unit_shift else "")
 
     @classmethod
     def unpack(cls, text: str | None) -> Intent | None:
         """Parses the text of a setting; ``None`` if there is none, or it is invalid."""
-        token, _, redundancy = (text or "").partition(" ")
+        token, _, rest = (text or "").partition(" ")
+        redundancy, _, unit_shift = rest.partition(" ")
         try:
-            return cls(token, CopyPolicy.parse(redundancy) if redundancy else None) if token else None
-        except ConfigError:
+            wanted = replace(CopyPolicy.parse(redundancy), unit_shift=int(unit_shift or 0)) if rest else None
+        except (ConfigError, InvalidParameters, ValueError):
             return None
+        return cls(token, wanted) if token else None
 
     @property
     def job_id(self) -> str:

@@ -18,6 +18,7 @@ from struct import Struct
 from sheepdog.errors import InvalidParameters, ProtocolError, VdiLocked, VdiNotFound
 from sheepdog.model.limits import PARTICIPANTS_MAX
 from sheepdog.model.node import NODE_ID_BYTES, NodeId
+from sheepdog.model.policy import CopyPolicy
 
 Buffer = bytes | bytearray | memoryview
 
@@ -76,6 +77,7 @@ class VdiState:
     :param disk_class: the class that it was created in, which is that of its anchor. Not part of the bytes.
     :param revision: the epoch in which a move gave it its redundancy; 0 if none has. Not part of the bytes.
     :param origins: those of its anchor, if that is a clone (``model.overlays``). Not part of the bytes.
+    :param unit_shift: as in ``CopyPolicy``. It changes only with the revision. Not part of the bytes.
     """
 
     vid: int
@@ -94,10 +96,19 @@ class VdiState:
     disk_class: str = ""
     revision: int = 0
     origins: tuple[int, ...] = ()
+    unit_shift: int = 0
 
     def __post_init__(self) -> None:
         if len(self.participants) > PARTICIPANTS_MAX:
             raise InvalidParameters(f"{len(self.participants)} participants, at most {PARTICIPANTS_MAX}")
+
+    @property
+    def redundancy(self) -> CopyPolicy:
+        """How its objects are stored.
+
+        :raises InvalidParameters: a client has announced numbers that no volume can have.
+        """
+        return CopyPolicy(self.copies, self.copy_policy, self.unit_shift)
 
     @property
     def lock_owners(self) -> list[NodeId]:

@@ -478,6 +478,7 @@ class Stage(OfMove):
     do = "stage"
     copies: int = 0
     policy: int = 0
+    unit_shift: int = 0
     vids: Sequence[int] = ()
     pass_kind: int = 0
     number: str = ""

@@ -25,6 +25,12 @@ class MoveChecks:
         self._settings = context.tables
         self._room = context.placement
 
+    def redundancy(self, header: InodeHeader) -> CopyPolicy:
+        """That of a working volume, with its stripe unit."""
+        known = self._state.vdis.get(header.vdi_id)
+        unit_shift = known.unit_shift if known is not None and header.copy_policy else 0
+        return CopyPolicy(header.nr_copies, header.copy_policy, unit_shift)
+
     def check(self, header: InodeHeader, wanted: CopyPolicy, *, returns: bool = False) -> None:
         """:param returns: the move undoes an unfinished one, which is also possible while a host is down.
         :raises InvalidParameters: the volume cannot have this redundancy.
@@ -60,7 +66,7 @@ class MoveChecks:
         state, vid = self._state, header.vdi_id
         family = state.vdis.named(header.name)
         sizes, zones = await self._room.sizes([one.vid for one in family]), state.ring.zones
-        now = CopyPolicy(header.nr_copies, header.copy_policy)
+        now = self.redundancy(header)
         size = max([sum(one.exclusive for one in sizes.values()), *(one.real for one in sizes.values())])
         # What the oldest generation of a clone has inherited is the parent's, and is copied.
         first = min(family, key=lambda one: one.snap_id, default=None)
@@ -72,7 +78,7 @@ class MoveChecks:
             needed *= max(1 - now.copies / max(len(state.ring.storage), 1), 0)  # a node shares the blocks that it has
         if wanted is not None:
             forms = {now, self._form(header.parent_vdi_id, now)}
-            forms.update(CopyPolicy(one.copies, one.copy_policy) for one in family)
+            forms.update(one.redundancy for one in family)
             needed += (size - copied) * max(_growth(form, wanted, zones) for form in forms)
         exact = all(one.exact for one in sizes.values())
         return await self._room.plan(needed, state.class_of(vid) if disk_class is None else disk_class, exact=exact)
@@ -80,7 +86,7 @@ class MoveChecks:
     def _form(self, parent: int, default: CopyPolicy) -> CopyPolicy:
         """During a move, the data is in a deleted parent with the former redundancy."""
         known = self._state.vdis.get(parent)
-        return CopyPolicy(known.copies, known.copy_policy) if known is not None and known.deleted else default
+        return known.redundancy if known is not None and known.deleted else default
 
 
 def _growth(before: CopyPolicy, after: CopyPolicy, zones: int) -> float:

@@ -97,8 +97,15 @@ class Reshaping(Kind):
     def _intent(self, subject: str, name: bytes) -> Intent | None:
         return Intent.unpack(self._settings.text(subject, name))
 
+    def _wanted(self, subject: str, command: commands.Reshape) -> CopyPolicy | None:
+        try:
+            wanted = CopyPolicy.parse(command.redundancy) if subject == subjects.MOVING else None
+        except ConfigError as error:
+            raise InvalidParameters(str(error)) from None
+        return wanted and self._placement.with_unit(wanted)
+
     async def _plan(self, subject: str, command: commands.Reshape) -> Answer:
-        name, wanted = command.name, _wanted(subject, command)
+        name, wanted = command.name, self._wanted(subject, command)
         await self._settings.complete()
         vid, header = await self._catalog.find(name, b"", 0)
         expect_vid(command.vid, vid)
@@ -115,7 +122,7 @@ class Reshaping(Kind):
         await self._plan(subject, command)
         async with self._context.lock() as lock:
             found = await self._look_up(lock, command)
-            answer = await self._record(lock, found, subject, _wanted(subject, command))
+            answer = await self._record(lock, found, subject, self._wanted(subject, command))
         await self._context.barrier()
         return answer
 
@@ -133,7 +140,7 @@ class Reshaping(Kind):
         """
         _, header = found.found()
         self._catalog.refuse_incomplete(header.name, b"", 0)
-        intent, now = self._intent(subject, header.name), CopyPolicy(header.nr_copies, header.copy_policy)
+        intent, now = self._intent(subject, header.name), self._checks.redundancy(header)
         former = intent.former if intent is not None else None if wanted in (None, now) else now
         if wanted is not None:
             self._checks.check(header, wanted, returns=wanted == former)
@@ -175,10 +182,10 @@ class Reshaping(Kind):
     async def _renew(self, lock: HeldLock, found: LookupResult, wanted: CopyPolicy | None) -> InodeHeader:
         """Returns the header of the working volume, which has the wanted redundancy. Open volumes follow it."""
         vid, header = found.found()
-        if wanted is None or (header.nr_copies, header.copy_policy) == (wanted.copies, wanted.policy):
+        if wanted is None or self._checks.redundancy(header) == wanted:
             return header
         like = replace(header, nr_copies=wanted.copies, copy_policy=wanted.policy)
-        child = await self._catalog.continue_from(lock, like, found, vid)
+        child = await self._catalog.continue_from(lock, like, found, vid, unit_shift=wanted.unit_shift)
         frozen = await self._catalog.header(vid)
         await self._catalog.delete(lock, replace(found, header=frozen), heir=True)
         return child
@@ -263,10 +270,3 @@ class Reshaping(Kind):
                     break
                 known = parent
         return frozenset(found)
-
-
-def _wanted(subject: str, command: commands.Reshape) -> CopyPolicy | None:
-    try:
-        return CopyPolicy.parse(command.redundancy) if subject == subjects.MOVING else None
-    except ConfigError as error:
-        raise InvalidParameters(str(error)) from None

@@ -94,12 +94,20 @@ class Catalog(Protocol):
         """:raises VdiLocked: the volume is being filled."""
 
     async def continue_from(
-        self, lock: HeldLock, base: InodeHeader, found: LookupResult, working: int = 0, /
+        self,
+        lock: HeldLock,
+        base: InodeHeader,
+        found: LookupResult,
+        working: int = 0,
+        /,
+        *,
+        unit_shift: int | None = None,
     ) -> InodeHeader:
         """Makes a working volume on top of ``base``, with the name and redundancy in that header.
 
         :param found: the lookup of that name.
         :param working: the vid that has the name now, and becomes a snapshot.
+        :param unit_shift: of its stripe unit, if it is not to inherit that.
         """
 
     async def retire(self, lock: HeldLock, vid: int, name: bytes, target: bytes, time_s: int) -> None:
@@ -132,6 +140,9 @@ class Placement(Protocol):
 
     async def bind(self, policy: int) -> object:
         """Every member can read and write objects with that erasure policy."""
+
+    def with_unit(self, wanted: CopyPolicy, /) -> CopyPolicy:
+        """That redundancy with the stripe unit that a new volume would get."""
 
     async def unshare(
         self, header: InodeHeader, own: Container[int], report: Callable[[int, int], Awaitable[None]]

@@ -34,8 +34,8 @@ def list_shards(store: ObjectStore) -> bytearray:
 class ShardSizes:
     """The mean size of the shards of each object, over the nodes that have listed one.
 
-    The shards of an object have the same written ranges. They differ in what they share, because the object of a clone
-    meets that of its snapshot only on some nodes.
+    They differ in what they share, because the object of a clone meets that of its snapshot only on some nodes. With a
+    stripe unit they also differ in their written ranges, and the parity of a partly written stripe raises the mean.
     """
 
     def __init__(self, lists: Iterable[bytes | bytearray | memoryview]) -> None:

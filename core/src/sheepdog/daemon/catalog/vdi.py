@@ -54,6 +54,7 @@ from sheepdog.model.inode import (
     map_offset,
     name_field,
 )
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import VdiRequest, VdiResponse, unpack_names, unpack_new_vdi_name
@@ -75,12 +76,14 @@ class Vdis(Lookups):
         clock: Clock,
         spawn: Spawn,
         bind: Callable[[int], Awaitable[object]],
+        with_unit: Callable[[CopyPolicy], CopyPolicy],
         use_class: Callable[[str, int], Awaitable[None]],
         settings: Settings,
         jobs: Runner,
     ) -> None:
         """
         :param bind: ``await bind(policy)``: every member knows what that policy byte means; or it raises.
+        :param with_unit: adds the stripe unit that new volumes get.
         :param use_class: prepares a disk class for a volume that needs so many zones, or raises.
         """
         self.children = ChildMaker(state, objects, clock)
@@ -92,6 +95,7 @@ class Vdis(Lookups):
         self.barrier = barrier
         self.membership = membership
         self._bind = bind
+        self._with_unit = with_unit
         self._use_class = use_class
         self.map_leases = MapLeases(state, sequencer, membership)
         self._reclaimer = Reclaimer(objects, state.anchor_record)
@@ -194,10 +198,13 @@ class Vdis(Lookups):
         self.refuse_renaming(name)
         header = self.children.new_header(wanted, name, result, None)
         await self._bind(header.copy_policy)
-        await self.children.create_volume(header, disk_class)
-        state = messages.pack_state(state_of(header.vdi_id, header, 0, disk_class))
-        await lock.finish(CREATED, vid=header.vdi_id, retired=0, state=state)
+        state = replace(state_of(header.vdi_id, header, 0, disk_class), unit_shift=self._new_unit(header))
+        await self.children.create_volume(header, state)
+        await lock.finish(CREATED, vid=header.vdi_id, retired=0, state=messages.pack_state(state))
         return header
+
+    def _new_unit(self, header: InodeHeader) -> int:
+        return self._with_unit(CopyPolicy(header.nr_copies, header.copy_policy)).unit_shift
 
     async def _new_child(
         self,
@@ -209,11 +216,13 @@ class Vdis(Lookups):
         *,
         last: bool = True,
         disk_class: str | None = None,
+        unit_shift: int | None = None,
     ) -> InodeHeader:
         """A child of the base volume.
 
         :param working: the volume that becomes a snapshot, 0 when there is none.
         :param last: the lock is released with it.
+        :param unit_shift: of its stripe unit, if it is not to inherit that.
         """
         if not working:
             self.refuse_renaming(name)
@@ -227,7 +236,8 @@ class Vdis(Lookups):
         await self.half_done.complete_children(lock, base)
         await self._bind(header.copy_policy)
         vid = header.vdi_id
-        state = messages.pack_state(self.children.state_of(header, disk_class))
+        child = self.children.state_of(header, disk_class, self._new_unit(header))
+        state = messages.pack_state(child if unit_shift is None else replace(child, unit_shift=unit_shift))
         await lock.change(PREPARE, vid=vid, base=base, retired=working, state=state)
         try:
             # From here on no gateway starts a write to the new snapshot's data, and those under way are over.
@@ -260,16 +270,25 @@ class Vdis(Lookups):
         return await self.continue_from(lock, snapshot, result, working), working
 
     async def continue_from(
-        self, lock: ClusterLock, base: InodeHeader, result: LookupResult, working: int = 0
+        self,
+        lock: ClusterLock,
+        base: InodeHeader,
+        result: LookupResult,
+        working: int = 0,
+        *,
+        unit_shift: int | None = None,
     ) -> InodeHeader:
         """Makes a working volume like ``base``, on top of it and with its name.
 
         :param result: of the lookup of that name.
         :param working: the volume that has the name now, and becomes a snapshot.
+        :param unit_shift: of its stripe unit, if it is not to inherit that.
         """
         if result.outcome is LookupOutcome.FULL or not result.free:
             raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
-        return await self._new_child(lock, child_of(base), base.name, result, working, last=False)
+        return await self._new_child(
+            lock, child_of(base), base.name, result, working, last=False, unit_shift=unit_shift
+        )
 
     async def alter_copies(self, vid: int, copies: int, shift: int) -> None:
         """Placement and recovery use another number of copies from now on, and the inode says so.

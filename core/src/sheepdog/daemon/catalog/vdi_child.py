@@ -149,11 +149,18 @@ class ChildMaker:
             parent_vdi_id=wanted.base_vdi_id if base is not None else 0,
         )
 
-    def state_of(self, header: InodeHeader, disk_class: str | None = None) -> VdiState:
+    def state_of(self, header: InodeHeader, disk_class: str | None = None, unit_shift: int = 0) -> VdiState:
         """Of a new child. One that continues its parent's name inherits the anchor, and a clone is its own.
 
         :param disk_class: as ``clone_class`` returns it.
+        :param unit_shift: counts if the parent has another code. Otherwise the child inherits its stripe unit.
         """
+        parent = self._state.vdis.get(header.parent_vdi_id)
+        if parent is not None and parent.copy_policy == header.copy_policy:
+            unit_shift = parent.unit_shift
+        return replace(self._placed(header, disk_class), unit_shift=unit_shift)
+
+    def _placed(self, header: InodeHeader, disk_class: str | None) -> VdiState:
         state, parent = self._state, header.parent_vdi_id
         if state.thin and header.snap_id > 1 and disk_class is None:
             anchor = state.vdis.anchors.get(parent, parent)
@@ -170,7 +177,7 @@ class ChildMaker:
         continues = (known is None or known.name in (b"", name)) and wanted in (None, inherited)
         return None if continues else inherited if wanted is None else wanted
 
-    async def create_volume(self, header: InodeHeader, disk_class: str = "") -> None:
+    async def create_volume(self, header: InodeHeader, new: VdiState) -> None:
         """The inode of a volume without parent exists.
 
         :raises RequestError: VDI_WRITE; the inode may exist, which no lookup sees.
@@ -178,7 +185,7 @@ class ChildMaker:
         data = header.pack()
         if header.is_hypervolume:
             data += btree.BtreeNode().pack()
-        await self._create(header, data, disk_class)
+        await self._create(header, data, new)
 
     async def base_header(self, base: int) -> InodeHeader:
         """The header of the base volume.
@@ -262,8 +269,8 @@ class ChildMaker:
             header, _ = await read_pending(self._objects, vid)
         return replace(header, vdi_id=vid)
 
-    async def _create(self, header: InodeHeader, data: bytes | bytearray, disk_class: str = "") -> None:
-        recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id, disk_class))
+    async def _create(self, header: InodeHeader, data: bytes | bytearray, new: VdiState | None = None) -> None:
+        recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id, new))
         with _failing_as(Result.VDI_WRITE, header.vdi_id):
             await self._objects.create(
                 inode_oid(header.vdi_id), 0, recorded, copies=header.nr_copies, policy=header.copy_policy

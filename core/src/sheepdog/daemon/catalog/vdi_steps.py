@@ -157,7 +157,7 @@ class VdiSteps:
         known = self._state.vdis.get(vid) or VdiState(vid=vid)
         copies = messages.integer(fields, "copies")
         shift = messages.integer(fields, "shift") or known.block_size_shift
-        self._state.vdis.put(replace(known, copies=copies, copy_policy=0, block_size_shift=shift))
+        self._state.vdis.put(replace(known, copies=copies, copy_policy=0, unit_shift=0, block_size_shift=shift))
         self._backend.recovery.copies_changed(vid, known.copies or self._state.copies, copies)
         self.opened.changed(vid)
 

@@ -7,24 +7,16 @@ member writes the rows of the vids that a command has changed, and the cluster a
 
 from __future__ import annotations
 
-import base64
-import logging
 from collections.abc import Iterator
 from dataclasses import replace
 
-import cbor2
-
-from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.known_volumes import kept
+from sheepdog.daemon.cluster.known_volumes import pack_row, unpack_row
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ProtocolError
 from sheepdog.model.settings import VID
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.settings_view import Edit
-
-logger = logging.getLogger(__name__)
 
 
 class VidRows:
@@ -44,7 +36,7 @@ class VidRows:
         for vid, known in self._state.vdis.take_changes(whole=not self._settings.of(VID)).items():
             key, text = b"%x" % vid, None
             if known is not None and (known.name or known.deleted):
-                text = _pack(known)
+                text = pack_row(known)
             elif known is not None:
                 continue  # its name has not been read yet
             if text != self._settings.text(VID, key):
@@ -52,13 +44,16 @@ class VidRows:
 
     def resume(self) -> None:
         table = self._state.vdis
-        rows = [row for setting in self._settings.of(VID).values() if (row := _unpack(setting.text or ""))]
+        rows = [row for setting in self._settings.of(VID).values() if (row := unpack_row(setting.text or ""))]
         table.merge(rows)
         for row in rows:
             # ``alter-copy`` makes no revision, and the table may come from a replica of the inode that has missed it.
             known = table.get(row.vid)
             if known and row.name and known.copies != row.copies and _identity(known) == _identity(row):
-                table.put(replace(known, copies=row.copies))
+                table.put(known := replace(known, copies=row.copies))
+            # It may also come from the inode of an interrupted creation, which had another stripe unit.
+            if known and known.unit_shift != row.unit_shift and _identity(known) == _identity(row):
+                table.put(replace(known, unit_shift=row.unit_shift), exact_unit=True)
 
     def _restore(self, touched: object) -> None:
         """A joiner gets the table and the rows together, so it need not compare them all."""
@@ -68,15 +63,3 @@ class VidRows:
 
 def _identity(state: VdiState) -> tuple[bytes, int, int]:
     return state.name, state.revision, state.copy_policy
-
-
-def _pack(state: VdiState) -> str:
-    return base64.b64encode(cbor2.dumps(messages.pack_state(kept(state)))).decode()
-
-
-def _unpack(text: str) -> VdiState | None:
-    try:
-        return messages.unpack_state(cbor2.loads(base64.b64decode(text)))
-    except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError) as error:
-        logger.warning("skipping a row of the table of vids: %s", error)
-        return None

@@ -47,7 +47,7 @@ def in_the_way(kind: RedundancyInUse) -> str:
 def class_widths(state: SheepState) -> dict[str, int]:
     """The zones that each disk class needs for its volumes. Classes without volumes are left out."""
     widths: dict[str, int] = {}
-    for vid, (copies, _, _) in state.vdis.schemes.items() if state.ring.classes.sizes else ():
+    for vid, (copies, *_) in state.vdis.schemes.items() if state.ring.classes.sizes else ():
         if (name := state.class_of(vid)) and copies > widths.get(name, 0) and vid not in state.vdis.deleted:
             widths[name] = copies
     return widths

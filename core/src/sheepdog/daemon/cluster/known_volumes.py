@@ -11,6 +11,7 @@ there and no volume is being moved.
 
 from __future__ import annotations
 
+import base64
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -66,6 +67,20 @@ def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
         except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError):
             break
     return found
+
+
+def pack_row(state: VdiState) -> str:
+    """The text of a row in the table of vids."""
+    return base64.b64encode(cbor2.dumps(messages.pack_state(kept(state)))).decode()
+
+
+def unpack_row(text: str) -> VdiState | None:
+    """What ``pack_row`` made; ``None`` if it did not."""
+    try:
+        return messages.unpack_state(cbor2.loads(base64.b64decode(text)))
+    except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError) as error:
+        logger.warning("skipping a row of the table of vids: %s", error)
+        return None
 
 
 @dataclass(eq=False, repr=False)

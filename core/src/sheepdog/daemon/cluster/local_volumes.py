@@ -11,7 +11,7 @@ import logging
 from dataclasses import replace
 from typing import Any
 
-from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ProtocolError, StoreError
@@ -38,6 +38,19 @@ def state_of(vid: int, header: InodeHeader, anchor: int = 0, disk_class: str = "
         anchor=anchor,
         disk_class=disk_class,
     )
+
+
+def recorded_state(inode: Buffer, ctime: int) -> VdiState:
+    """The state that the beginning of an inode implies in the cluster ``ctime``.
+
+    :raises ProtocolError: it has no header.
+    """
+    header = InodeHeader.unpack(inode)
+    where = inode, ctime, header.vdi_id
+    state = state_of(header.vdi_id, header, recorded_anchor(*where), recorded_class(*where))
+    revision, copies, policy, unit_shift = recorded_scheme(*where) or (0, state.copies, state.copy_policy, 0)
+    state = replace(state, revision=revision, copies=copies, copy_policy=policy, unit_shift=unit_shift)
+    return replace(state, origins=recorded_origins(*where))
 
 
 def local_states(store: ObjectStore, *, ctime: int = 0, recycle: bool = False) -> list[VdiState]:
@@ -88,13 +101,10 @@ def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) 
             count = store.read_into(key, view, offset_bytes=0)
         else:
             count = store.read_stale_into(key, epoch, view, offset_bytes=0)
-        header = InodeHeader.unpack(view[:count])
-        if header.vdi_id != vid_of(key.oid):
-            raise ProtocolError(f"it says that it belongs to vid={header.vdi_id:06x}")
-        where = view[:count], ctime, header.vdi_id
-        state = state_of(header.vdi_id, header, recorded_anchor(*where), recorded_class(*where))
-        revision, copies, policy = recorded_scheme(*where) or (0, state.copies, state.copy_policy)
-        return replace(state, revision=revision, copies=copies, copy_policy=policy, origins=recorded_origins(*where))
+        state = recorded_state(view[:count], ctime)
+        if state.vid != vid_of(key.oid):
+            raise ProtocolError(f"it says that it belongs to vid={state.vid:06x}")
+        return state
     except (StoreError, ProtocolError) as error:
         logger.warning("inode oid=%016x cannot be read at start: %s", key.oid, error)
         return None

@@ -156,7 +156,7 @@ def pack_state(state: VdiState) -> list[Any]:
         state.copy_policy,
         state.block_size_shift,
         state.parent_vid,
-        int(state.snapshot) | int(state.deleted) << 1 | state.anchor << 8 | state.revision << 32,
+        state.snapshot | state.deleted << 1 | state.unit_shift << 2 | state.anchor << 8 | state.revision << 32,
     ]
     if state.lock_state is not LockState.UNLOCKED:
         fields.append(state.pack())
@@ -187,8 +187,9 @@ def unpack_state(fields: Any) -> VdiState:
     origins = tuple(fields[10]) if len(fields) > 10 and isinstance(fields[10], list) else ()
     if len(origins) > ORIGINS_MAX or not all(isinstance(origin, int) and 0 < origin < 1 << 24 for origin in origins):
         raise ProtocolError(f"the origins of vid={vid:x} are malformed")
+    unit_shift = bits >> 2 & 0x3F
     if len(fields) > 6 and isinstance(fields[6], bytes):
-        locked = VdiState.unpack(fields[6])
+        locked = replace(VdiState.unpack(fields[6]), unit_shift=unit_shift)
         return replace(locked, name=name, snap_id=snap_id, disk_class=disk_class, revision=bits >> 32, origins=origins)
     return VdiState(
         vid=vid,
@@ -204,6 +205,7 @@ def unpack_state(fields: Any) -> VdiState:
         disk_class=disk_class,
         revision=bits >> 32,
         origins=origins,
+        unit_shift=unit_shift,
     )
 
 

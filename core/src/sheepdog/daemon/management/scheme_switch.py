@@ -99,6 +99,7 @@ class SchemeSwitch:
         """Returns False if these are only deleted vids that have no objects left."""
         state = self._state
         order = {"token": token, "epoch": state.epoch, "copies": target.copies, "policy": target.policy, "vids": vids}
+        order |= {"unit_shift": target.unit_shift} if target.unit_shift else {}
         nodes = [node.id for node in state.ring.with_disks]
         await self._pass(nodes, order, Pass.PRIMARIES, report)
         checked = await self._pass(nodes, order, Pass.ALL, lambda _, total: report(total, total))
@@ -139,10 +140,12 @@ class SchemeSwitch:
         if state.status is not ClusterStatus.OK or messages.integer(fields, "epoch") != state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
         vids, revision = messages.sequence(fields, "vids"), state.epoch + 1
+        unit_shift = messages.integer(fields, "unit_shift", 0)
 
         def switch() -> None:
             for known in filter(None, map(state.vdis.get, vids)):
-                state.vdis.put(replace(known, copies=copies, copy_policy=policy, revision=revision))
+                switched = replace(known, copies=copies, copy_policy=policy, unit_shift=unit_shift, revision=revision)
+                state.vdis.put(switched)
             if self._staging is not None:
                 self._staging.switched(messages.text(fields, "token"))
 
@@ -180,7 +183,7 @@ class SchemeSwitch:
     async def _outdated(self, vid: int) -> tuple[InodeHeader, bytes, bytes] | None:
         """The header, its anchor record and the bytes to write, unless the inode has them already."""
         stored = bytes(await self._vdis.objects.read(inode_oid(vid), 0, RECORD_END))
-        copies, policy, _ = self._state.vdis.schemes[vid]
+        copies, policy, *_ = self._state.vdis.schemes[vid]
         header = replace(InodeHeader.unpack(stored), nr_copies=copies, copy_policy=policy)
         fields, record = header.pack()[COPY_POLICY_OFFSET : COPY_POLICY_OFFSET + 3], self._state.anchor_record(vid)
         data = with_record(fields + stored[COPY_POLICY_OFFSET + 3 :], COPY_POLICY_OFFSET, record)
@@ -188,5 +191,5 @@ class SchemeSwitch:
 
 
 def _redundancy(table: VdiTable, vid: int) -> CopyPolicy:
-    copies, policy, _ = table.schemes[vid]
-    return CopyPolicy(copies, policy)
+    copies, policy, _, unit_shift = table.schemes[vid]
+    return CopyPolicy(copies, policy, unit_shift)

@@ -10,7 +10,8 @@ The record is a table of the metadata. Without that feature, each node keeps it 
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sheepdog.daemon.cluster import messages
@@ -22,7 +23,9 @@ from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, pack_codin
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
+from sheepdog.model.policy import UNIT_SHIFT, CopyPolicy
 from sheepdog.model.settings import CODING
 from sheepdog.toolkit.settings_view import Edit
 
@@ -76,6 +79,14 @@ class Codings:
             CODED, ctime=self._state.ctime, policy=policy, plugin=known.plugin, form=known.form
         )
         return known
+
+    def with_unit(self, wanted: CopyPolicy) -> CopyPolicy:
+        """That redundancy as new volumes and moves get it: with a stripe unit, if cluster and plugin have those."""
+        if wanted.policy and self._state.thin and Feature.STRIPE_UNITS in self._state.features.on:
+            with suppress(ConfigError):  # ``bind`` reports it
+                if self._schemes(wanted.policy, wanted.copies).with_unit(1 << UNIT_SHIFT) is not None:
+                    return replace(wanted, unit_shift=UNIT_SHIFT)
+        return wanted
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         state = self._state

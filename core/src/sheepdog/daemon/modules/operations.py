@@ -80,6 +80,7 @@ class NodePlacement:
         self.plan = room.plan
         self.take_room = room.take
         self.bind = codings.bind
+        self.with_unit = codings.with_unit
         self.retain = switch.retain
         self.recode = switch.step
         self.undo_raise = switch.undo_raise

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from sheepdog.contracts.store import Buffer
+from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.primary import BATCH_MAX, PlainChange
 from sheepdog.daemon.objects.replica import Incoming, Replica
@@ -32,7 +32,7 @@ from sheepdog.wire.peer_messages import READ_PEER, WRITE_PEER, unpack_small_writ
 READ_OBJ = int(Op.READ_OBJ)
 WRITE_OBJ = int(Op.WRITE_OBJ)
 CREATE_PEER = int(Op.CREATE_AND_WRITE_PEER)
-OPCODE_AT, FLAGS_AT = 1, 2  # in a header
+OPCODE_AT, FLAGS_AT, INDEX_AT = 1, 2, 34  # in a header
 WIDE_BYTES_MIN = 16 << 10  # of writes that are often cut by the end of the usual receive buffer
 
 _unpack = request_fields("head", "epoch", "id", "data_length", "oid", "copies", "copy_policy", "offset").unpack_from
@@ -79,7 +79,7 @@ class BatchDecoder:
         return start
 
     def _reads(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
-        """What the page cache has of our replicas is read right into the response."""
+        """What the page cache has of our replicas and shards is read right into the response."""
         gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
         of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
         may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
@@ -96,16 +96,19 @@ class BatchDecoder:
                     break
                 placement = plain[oid]
                 is_here = placement is not None and placement.identical and gateway.reads_here(oid, placement)
-            elif head == _PEER_READ and asked_in == epoch and not policy:
-                placement = plain[oid] or placer.placement(oid)
-                is_here = placement.identical
-            else:
+                key = placement.replica if placement is not None and is_here else None
+            elif head != _PEER_READ or asked_in != epoch:
                 break
-            if is_here and read is not None and placement is not None:
+            elif policy:
+                key = None if gateway.striped.undo.is_half_way(oid) else ShardKey(oid, view[start + INDEX_AT])
+            else:
+                placement = plain[oid] or placer.placement(oid)
+                key = placement.replica if placement.identical else None
+            if key is not None and read is not None:
                 ended = None if timing is None else timing.timed(loads.READ, vid_of(oid), length, _nothing)
                 response = bytearray(HEADER_BYTES + length)
                 try:
-                    count = read(placement.replica, memoryview(response)[HEADER_BYTES:], offset_bytes=offset)
+                    count = read(key, memoryview(response)[HEADER_BYTES:], offset_bytes=offset)
                 except SheepdogError:
                     count = None  # the read path meets the error again, and handles it
                 if count == length:

@@ -216,4 +216,4 @@ def _plan(placement: Placement, offset: int, length: int) -> list[ShardRange] | 
 
 
 def _shape(placement: Placement) -> tuple[int, ...]:
-    return placement.placed_as, placement.policy, placement.copies, placement.object_bytes
+    return placement.placed_as, placement.policy, placement.copies, placement.unit_bytes, placement.object_bytes

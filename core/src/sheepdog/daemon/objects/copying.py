@@ -80,6 +80,7 @@ class Copying:
         return (
             bool(of_source.holders)
             and of_source.policy == placement.policy
+            and of_source.unit_bytes == placement.unit_bytes
             and of_source.shard_bytes == placement.shard_bytes
             and (placement.identical or len(of_source.holders) == len(placement.holders) == placement.scheme.shards)
         )

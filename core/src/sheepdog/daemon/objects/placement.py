@@ -11,6 +11,7 @@ from typing import NamedTuple
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
+from sheepdog.daemon.schemes import scheme_for, unit_of
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes, vid_of
@@ -50,7 +51,7 @@ class Placement:
     __slots__ = (
         "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "placed_as",
         "placing", "policy", "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes",
-        "short", "writes_well",
+        "short", "unit_bytes", "writes_well",
     )  # fmt: skip
 
     def __init__(
@@ -62,6 +63,7 @@ class Placement:
         scheme: RedundancyScheme,
         bytes_: int,
         striped_bytes: int,
+        unit_bytes: int = 0,
     ) -> None:
         self.ring = ring  # what this is valid for
         self.replica = ShardKey(oid, REPLICA)  # names a whole copy
@@ -71,6 +73,7 @@ class Placement:
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
+        self.unit_bytes = unit_bytes  # of the scheme; 0 if only the plugin knows its layout
         self.object_bytes = bytes_
         self.shard_bytes = bytes_ if scheme.identical else scheme.shard_bytes(striped_bytes)  # of each shard's file
         self.local = self.index >= 0  # a shard belongs here
@@ -147,20 +150,21 @@ class Placer:
                 return entry[0]
         asked = known or (copies, policy)
         if known is not None:
-            copies, policy, shift = known
+            copies, policy, shift, unit_shift = known
         else:
-            shift = state.block_size_shift or 22
+            shift, unit_shift = state.block_size_shift or 22, 0
             copies = copies or state.copies or 1
             policy = policy or (state.copy_policy if copies == state.copies else 0)
         if always_replicated(oid):
             policy = 0
-        scheme = self._scheme_of(policy, copies)
+        scheme = scheme_for(oid, self._scheme_of(policy, copies), unit_shift)
         nodes = placing.nodes_of(ring, oid, scheme.shards)
         holders = self._holders.get(identities := tuple(map(id, nodes)))
         if holders is None:
             holders = self._holders[identities] = Holders.of(nodes, state.me.id, self._peers)
         # Every strip has the size of a data object's, also the strips of attributes, which are smaller.
-        made = Placement(oid, placing, ring, holders, scheme, object_bytes(oid, shift), 1 << shift)
+        sizes = object_bytes(oid, shift), 1 << shift, unit_of(oid, unit_shift)
+        made = Placement(oid, placing, ring, holders, scheme, *sizes)
         self._cache[oid] = (made, asked)
         return made
 

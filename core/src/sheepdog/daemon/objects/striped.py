@@ -9,6 +9,10 @@ under way, in their order: their stripes are read together, each holder gets one
 and answers when one flush made them durable. So the more writes are waiting, the less each one costs. A round is one
 change: after a crash all of it stays, or all of it is taken back (``striped_undo``).
 
+Where the scheme has a stripe unit, a round reads only the units that it does not replace, and writes only those that
+it changes, and the parity. A holder whose strip stays as it is gets an empty change. The verdict on a round counts on
+every holder's last record being of that round: an older one might be taken for the last, and rolled back.
+
 A gateway that holds the object's write lease (``leases``) makes the rounds in place of the primary.
 """
 
@@ -44,6 +48,7 @@ _COUNT = Struct("<H")
 _PIECE = Struct("<QI")
 
 ReadDone: TypeAlias = Callable[[int, Any], None]
+Span: TypeAlias = tuple[int, int]  # start, end
 
 
 class Striped:
@@ -74,7 +79,22 @@ class Striped:
         if oid in self._primary.unsettled.oids:
             self.read_computed(oid, offset, length, placement, done)
             return
-        _StripedRead(self, oid, offset, length, placement, done, compute=False).start()
+        self._read(oid, offset, length, placement, done, compute=False)
+
+    def _read(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone, *, compute: bool) -> None:
+        unit = placement.unit_bytes
+        if not unit or placement.short or not 0 < length <= unit - offset % unit:
+            _StripedRead(self, oid, offset, length, placement, done, compute=compute).start()
+            return
+        (part,) = placement.scheme.plan_read(offset, length, range(placement.copies)) or ()
+
+        def read(result: int, data: Any) -> None:  # Any: the bytes on success
+            if result:
+                _StripedRead(self, oid, offset, length, placement, done, compute=compute).without(part.index, result)
+            else:
+                done(0, data)
+
+        self.read_strip(oid, part, placement, read)
 
     def read_computed(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
         """As ``read``, computed from any strips that suffice: by the primary, in the object's lane.
@@ -126,7 +146,7 @@ class Striped:
 
     def read_alone(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
         """As ``read_computed``, for a caller alone in the lane of an object without a change that is half-way."""
-        _StripedRead(self, oid, offset, length, placement, done, compute=True).start()
+        self._read(oid, offset, length, placement, done, compute=True)
 
     def read_strip(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
         """The bytes of one strip, from wherever its holder is."""
@@ -173,7 +193,8 @@ class Striped:
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
         """Bytes of an existing object are zeros that need no space. For a caller alone in the lane.
 
-        Whole stripes of zeros are zeros in every strip, parity included.
+        Whole stripes of zeros are zeros in every strip, parity included. They go first, because the parity of the
+        stripes at the ends may need space.
         """
         end = offset + length
         widen = placement.scheme.widen
@@ -182,7 +203,8 @@ class Striped:
         def part(at: int, stop: int) -> StripeWrite:
             return StripeWrite(at, bytes(stop - at), placement, done, discards=True)
 
-        self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end, first, last))), done, 0)
+        spans = sorted(pairwise(_cuts(offset, end, first, last)), key=lambda span: span[0] < first or span[1] > last)
+        self._write_in_turn(oid, starmap(part, spans), done, 0)
 
     def _write_in_turn(self, oid: int, writes: Iterator[StripeWrite], done: Done, result: int) -> None:
         write = None if result else next(writes, None)
@@ -221,14 +243,14 @@ class Striped:
         recovery.mender.settle(oid, mended)
 
     def _write_whole(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
-        """The round as whole stripes; what of them nobody writes is read before."""
+        """The parity of the round is that of whole stripes; what of them nobody writes is read before."""
         scheme = placement.scheme
         if len(round_) == 1:
             offset, data = round_[0].offset, round_[0].data
             if scheme.widen(offset, len(data)) == (offset, len(data)):
                 self._send(Op.WRITE_PEER, oid, [(offset, data)], placement, done, discards=round_[0].discards)
                 return
-        segments = _Segments(round_, scheme)
+        segments = _Segments(round_, scheme, placement.unit_bytes)
         left = len(segments.to_read) + 1
         worst = 0
 
@@ -246,7 +268,8 @@ class Striped:
                 return
             for write in round_:
                 segments.fill(write.offset, write.data)
-            self._send(Op.WRITE_PEER, oid, segments.made, placement, done)
+            discards = round_[0].discards and segments.changed is not None
+            self._send(Op.WRITE_PEER, oid, segments.made, placement, done, discards=discards, changed=segments.changed)
 
         for offset, length in segments.to_read:
             self.read_alone(oid, offset, length, placement, partial(one, offset))
@@ -274,12 +297,14 @@ class Striped:
         *,
         discards: bool = False,
         reserves: bool = False,
+        changed: list[Span] | None = None,
     ) -> None:
         """Every holder gets its pieces of the parts, which are whole stripes.
 
         :param op: CREATE_AND_WRITE_PEER, which takes one part, or WRITE_PEER.
-        :param discards: it is one part, of zeros that need no space.
+        :param discards: it is one part, and a piece of zeros needs no space. Without ``changed`` all of it is zeros.
         :param reserves: the new shards get all their space.
+        :param changed: as in ``pieces_of``.
         """
         scheme = placement.scheme
         holders = placement.holders
@@ -297,14 +322,11 @@ class Striped:
                 if result:
                     done(result)
                 else:
-                    self._send(op, oid, parts, placement, done, discards=discards)
+                    self._send(op, oid, parts, placement, done, discards=discards, changed=changed)
 
             self.undo.introduce(strangers, introduced)
             return
-        strips: list[list[tuple[int, Buffer]]] = [[] for _ in holders]
-        for offset, data in parts:
-            for write in scheme.split(data, offset_bytes=offset)[: len(holders)]:
-                strips[write.index].append((write.offset_bytes, write.data))
+        strips = pieces_of(scheme, parts, changed)[: len(holders)]
         epoch = self._state.epoch
         shard_bytes = placement.shard_bytes
         fan = self._primary.fan_out(oid, placement, done)
@@ -318,10 +340,11 @@ class Striped:
         links = iter(placement.links)
         for index, pieces in enumerate(strips):
             ((offset, body),) = pieces if len(pieces) == 1 else ((0, pack_pieces(pieces)),)
+            frees = discards and (changed is None or (len(body) > 0 and bytes(body) == bytes(len(body))))
             if index != placement.index:
                 message = ShardChange(
                     op if len(pieces) == 1 else STRIP_WRITE, oid, offset, body, placement.copies, placement.policy,
-                    index, sequence=number, low_water=low_water, sender_start=start, discards=discards,
+                    index, sequence=number, low_water=low_water, sender_start=start, discards=frees,
                     reserves=reserves,
                 )  # fmt: skip
                 next(links).request(message, epoch, fan.answered)
@@ -331,7 +354,7 @@ class Striped:
                 sparse = self._state.sparse(oid, reserve=reserves)
                 self._primary.shards.create(key, offset, body, shard_bytes, sparse, fan.stored)
             else:
-                self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=discards)
+                self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=frees)
 
 
 class StripeWrite(NamedTuple):
@@ -377,23 +400,25 @@ class _Round:
 
 
 class _Segments:
-    """The whole stripes that some writes touch, each once, in buffers."""
+    """The whole stripes that some writes touch, each once, in buffers.
 
-    __slots__ = ("_starts", "made", "to_read")
+    ``changed`` has the units that they touch, or is ``None`` if the scheme has no units.
+    """
 
-    def __init__(self, writes: list[StripeWrite], scheme: RedundancyScheme) -> None:
-        partial_stripes: list[tuple[int, int]] = []
-        wide: list[tuple[int, int]] = []
-        for write in writes:
-            start, length = scheme.widen(write.offset, len(write.data))
-            wide.append((start, start + length))
-            if start != write.offset:
-                partial_stripes.append(_span(scheme.widen(start, 1)))
-            end = write.offset + len(write.data)
-            if start + length != end:
-                partial_stripes.append(_span(scheme.widen(end, 1)))
-        self.to_read = [(start, end - start) for start, end in _merged(partial_stripes)]
-        self.made: list[tuple[int, Buffer]] = [(start, bytearray(end - start)) for start, end in _merged(wide)]
+    __slots__ = ("_starts", "changed", "made", "to_read")
+
+    def __init__(self, writes: list[StripeWrite], scheme: RedundancyScheme, unit: int) -> None:
+        written = _merged([(write.offset, write.offset + len(write.data)) for write in writes])
+        wide = _merged([_span(scheme.widen(start, end - start)) for start, end in written])
+        self.changed: list[Span] | None = None
+        if unit:
+            self.changed = _merged([(start - start % unit, end + -end % unit) for start, end in written])
+            kept = _without(wide, [(start + -start % unit, end - end % unit) for start, end in written])
+        else:
+            edges = [(edge, _span(scheme.widen(edge, 1))) for span in written for edge in span]
+            kept = _merged([stripe for edge, stripe in edges if edge != stripe[0]])
+        self.to_read = [(start, end - start) for start, end in kept]
+        self.made: list[tuple[int, Buffer]] = [(start, bytearray(end - start)) for start, end in wide]
         self._starts = [start for start, _ in self.made]
 
     def fill(self, offset: int, data: Buffer) -> None:
@@ -416,6 +441,42 @@ def _merged(spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
         else:
             merged.append((start, end))
     return merged
+
+
+def _without(spans: list[Span], holes: list[Span]) -> list[Span]:
+    """The rest of the spans. Both lists are in order, and a hole lies in one span unless it is empty or inverted."""
+    rest: list[Span] = []
+    waiting = [hole for hole in reversed(holes) if hole[0] < hole[1]]
+    for start, end in spans:
+        at = start
+        while waiting and waiting[-1][0] < end:
+            first, last = waiting.pop()
+            rest.append((at, first))
+            at = last
+        rest.append((at, end))
+    return [span for span in rest if span[0] < span[1]]
+
+
+def pieces_of(
+    scheme: RedundancyScheme, parts: list[tuple[int, Buffer]], changed: list[Span] | None
+) -> list[list[tuple[int, Buffer]]]:
+    """For each shard, the offsets and bytes to write. One that does not change has a single empty piece.
+
+    :param parts: whole stripes, in order.
+    :param changed: whole units of the parts, in order; the data shards have the others already. ``None``: all.
+    """
+    strips: list[list[tuple[int, Buffer]]] = [[] for _ in range(scheme.shards)]
+    waiting = list(reversed(changed or ()))
+    for offset, data in parts:
+        writes = scheme.split(data, offset_bytes=offset)
+        for index, at, content in writes[0 if changed is None else scheme.shards_to_read :]:
+            strips[index].append((at, content))
+        while waiting and waiting[-1][0] < offset + len(data):
+            start, end = waiting.pop()
+            for index, at, length in scheme.plan_read(start, end - start, range(scheme.shards)) or ():
+                skip = at - writes[index].offset_bytes
+                strips[index].append((at, writes[index].data[skip : skip + length]))
+    return [pieces or [(0, b"")] for pieces in strips]
 
 
 def pack_pieces(pieces: list[tuple[int, Buffer]]) -> bytes:
@@ -500,6 +561,11 @@ class _StripedRead:
         for part in missing:
             self._striped.read_strip(self._oid, part, self._placement, partial(self._one, part))
         self._arrived(plan)
+
+    def without(self, index: int, result: int) -> None:
+        """As ``start``, when the read of that strip has failed already."""
+        self._bad[index] = result
+        self.start()
 
     def _one(self, part: ShardRange, result: int, data: Any) -> None:  # Any: the bytes on success
         if result:

@@ -192,7 +192,7 @@ class StripUndo:
     ) -> None:
         """Bytes of a strip are replaced, and can be put back.
 
-        :param pieces: one or more; they do not overlap.
+        :param pieces: one or more; they do not overlap. A single empty one only puts the change on record.
         :param discards: they are zeros that need no space.
         """
         shards = self._shards
@@ -216,9 +216,10 @@ class StripUndo:
                 # Whether the change is here may have been asked meanwhile, and the answer was no.
                 stored(Result.OLD_NODE_VER, None, staged)
                 return
-            record = Record(number, epoch, start, key, before, holders, exchange=staged)
+            empty = len(pieces) == 1 and not len(pieces[0][1])  # its read has shown that the strip exists
+            record = Record(number, epoch, start, key, () if empty else before, holders, exchange=staged)
             self.memory.note(record, low_water)
-            change = StripChange(record, low_water, () if staged else pieces, staged, discards)
+            change = StripChange(record, low_water, () if staged or empty else pieces, staged, discards)
             shards.write_strip(change, partial(stored, staged=staged, noted=True))
 
         def stored(result: int, _: object, staged: Staged | None, noted: bool = False) -> None:

@@ -26,6 +26,7 @@ from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.requests.member_commands import ask_member
+from sheepdog.daemon.schemes import scheme_for
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreFull
 from sheepdog.model.capacity import CROWDED, headroom
@@ -141,7 +142,7 @@ class Staging:
                     await self._pace.turn(halted)
                     if halted():
                         return
-                    await self._send(run.order, oid, scheme, lacking)
+                    await self._send(run.order, oid, scheme_for(oid, scheme, run.order.unit_shift), lacking)
                 run.done = min(start + BATCH, len(oids))
             run.finished = True
         except ValueError as error:

@@ -14,17 +14,20 @@ from typing import NamedTuple
 from sheepdog.contracts.redundancy import RedundancyFactory, RedundancyScheme
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, Trust
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.cluster.known_volumes import unpack_row
+from sheepdog.daemon.cluster.local_volumes import recorded_state, state_of
 from sheepdog.daemon.metadata import log
-from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, unpack_record
+from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, scheme_for, unpack_record
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
 from sheepdog.daemon.storage.offline.node import StoppedNode
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError, InvalidParameters, ObjectNotFound, ProtocolError
-from sheepdog.model.anchors import RECORD_END, recorded_scheme
+from sheepdog.model.anchors import RECORD_END
 from sheepdog.model.block_maps import read_block_map
-from sheepdog.model.ids import inode_oid, is_inode, vid_of
+from sheepdog.model.ids import always_replicated, inode_oid, is_inode, vid_of
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
-from sheepdog.model.settings import CODING
+from sheepdog.model.settings import CODING, VID
+from sheepdog.model.vdi_state import VdiState
 
 PART_BYTES = 16 << 20
 
@@ -55,11 +58,18 @@ class Gathered:
             raise ConfigError(f"{' and '.join(ctimes.values())} belong to different clusters")
         self._nodes, self._ctime = nodes, next(iter(ctimes), 0)
         codings: dict[int, Coding] = {}
-        for directory in (StoreDirectory(node.base) for node in nodes if node.ctime):
+        self._rows: dict[int, VdiState] = {}
+        self._states: dict[int, VdiState | None] = {}
+        self._has_units = False
+        for directory in (StoreDirectory(node.base) for node in sorted(nodes, key=lambda one: one.epoch) if node.ctime):
             with suppress(ConfigError):
                 codings |= unpack_record(directory.read_codings(), self._ctime)
                 for stored in filter(None, (log.unpack(data, self._ctime) for data in directory.read_metadata())):
                     codings |= codings_of_rows(stored.rows.texts(CODING))
+                    for row in filter(None, map(unpack_row, stored.rows.texts(VID).values())):
+                        self._has_units |= bool(row.unit_shift)
+                        if row.revision >= self._rows.get(row.vid, row).revision:
+                            self._rows[row.vid] = row
         self._schemes = Schemes(factories, codings)
         self.oids = {key.oid for node in nodes for key in node.versions}
 
@@ -76,9 +86,9 @@ class Gathered:
             if not content.trust[0] or header.vdi_id != vid or header.block_size_shift > 31:
                 unreadable.append(vid)
             elif not header.is_deleted:
-                _, copies, policy = recorded_scheme(content.data, self._ctime, vid) or (0, 0, header.copy_policy)
+                known = self._state(vid) or state_of(vid, header)
                 encrypted = content.data.startswith(ENCRYPTED, ENCRYPTION_OFFSET)
-                found.append(Volume(header, copies or header.nr_copies, policy, encrypted))
+                found.append(Volume(header, known.copies, known.copy_policy, encrypted))
         return found, unreadable
 
     def block_map(self, volume: Volume) -> tuple[dict[int, int], dict[int, Trust]]:
@@ -123,13 +133,30 @@ class Gathered:
 
     # ---- objects
 
+    def _state(self, vid: int) -> VdiState | None:
+        """What its row or its inode says of a vid. The row learns of a move first."""
+        if vid not in self._states:
+            found = [self._rows[vid]] if vid in self._rows else []
+            content = self._replica(inode_oid(vid), 0, block_count(RECORD_END) << 12)
+            with suppress(ProtocolError, InvalidParameters):
+                if content.trust[0] and (recorded := recorded_state(content.data, self._ctime)).vid == vid:
+                    found.append(recorded)
+                    self._has_units |= bool(recorded.unit_shift)
+            self._states[vid] = max(found, key=lambda state: state.revision, default=None)
+        return self._states[vid]
+
     def _object(self, oid: int, offset: int, length: int, volume: Volume) -> ShardContent:
-        coded = volume.policy and not is_inode(oid)
-        scheme = self._schemes(volume.policy, volume.copies) if coded else None
-        if scheme is None or not any(self._ranked(ShardKey(oid, index)) for index in range(scheme.shards)):
+        """An object has the redundancy of the vid in its id, which may be an ancestor of the volume."""
+        if always_replicated(oid):
+            return self._replica(oid, offset, length)
+        known = self._state(vid_of(oid))
+        owner = known or VdiState(vid_of(oid), volume.copies, copy_policy=volume.policy)
+        code = self._schemes(owner.copy_policy, owner.copies) if owner.copy_policy else None
+        if code is None or not any(self._ranked(ShardKey(oid, index)) for index in range(code.shards)):
             return self._replica(oid, offset, length)
         content = ShardContent.zeros(length, Trust.UNREADABLE)
-        self._decode(oid, scheme, offset, content, 0, len(content.trust))
+        if known is not None or not self._has_units:  # a wrong stripe unit would pass all checksums
+            self._decode(oid, scheme_for(oid, code, owner.unit_shift), offset, content, 0, len(content.trust))
         return content
 
     def _ranked(self, key: ShardKey) -> list[tuple[int, StoppedNode, ShardVersion]]:
@@ -165,6 +192,9 @@ class Gathered:
     ) -> None:
         """Fills these blocks from the newest shards that are intact there."""
         epochs = {at: ranked[0][0] for at in range(scheme.shards) if (ranked := self._ranked(ShardKey(oid, at)))}
+        if (known := self._state(vid_of(oid))) is not None and known.revision:
+            # A shard from before the move may have another code or stripe unit.
+            epochs = {at: epoch for at, epoch in epochs.items() if epoch >= known.revision - 1}
         usable = sorted(epochs, key=lambda at: -epochs[at])
         begin, length, need = offset + (first << 12), (end - first) << 12, scheme.shards_to_read
         while len(usable) >= need and (plan := scheme.plan_read(begin, length, sorted(usable[:need]))) is not None:
