@@ -21,8 +21,7 @@ PAGE = 4096
 OBJECT = 4 * MiB
 EVERYTHING = [(0, OBJECT)]
 SCATTERED = [index * OBJECT + at * PAGE for index in range(2) for at in (2, 500, 1022)]
-# With 2:1, a block of a shard holds a part of two pages.
-SCHEMES = pytest.mark.parametrize(("redundancy", "unit"), [("2", PAGE), ("2:1", 2 * PAGE)])
+SCHEMES = pytest.mark.parametrize("redundancy", ["2", "2:1"])
 
 
 class Counting(VolumeStates):
@@ -94,9 +93,9 @@ def history(cluster, states, name):
 
 
 @SCHEMES
-def test_every_node_tells_the_ranges(cluster, states, redundancy, unit):
+def test_every_node_tells_the_ranges(cluster, states, redundancy):
     """The answer is exact for settled objects of snapshots, and the whole object for all others."""
-    name = f"ranges{unit}"
+    name = f"ranges{redundancy.replace(':', '')}"
     filled(cluster, states, name, redundancy)
     old = freeze(states, name, "old")
     scatter(cluster, name, 2, [*SCATTERED[:3], 2 * OBJECT + 8 * PAGE])
@@ -109,9 +108,9 @@ def test_every_node_tells_the_ranges(cluster, states, redundancy, unit):
     for node in range(3):
         with cluster.connect(node) as connection:
             found = changed_ranges(connection.request, data_oid(new, 0), data_oid(old, 0), OBJECT)
-            assert found == [(offset, unit) for offset in SCATTERED[:3]]
+            assert found == [(offset, PAGE) for offset in SCATTERED[:3]]
             assert changed_ranges(connection.request, inode_oid(new), 0, OBJECT) == EVERYTHING
-    assert states.changes(new, 0, 2, OBJECT) == [(8 * PAGE, unit)]
+    assert states.changes(new, 0, 2, OBJECT) == [(8 * PAGE, PAGE)]
     assert states.changes(new, old, 2, OBJECT) == EVERYTHING  # the older one does not exist
     joined = states.changes(new, old, 1, OBJECT)
     assert (len(joined), sum(length for _, length in joined) < MiB + MiB // 4) == (64, True)
@@ -119,9 +118,9 @@ def test_every_node_tells_the_ranges(cluster, states, redundancy, unit):
 
 
 @SCHEMES
-def test_backups(cluster, states, tmp_path, redundancy, unit):
+def test_backups(cluster, states, tmp_path, redundancy):
     """An increment reads and stores what was written, and every backup restores to the right bytes."""
-    name = f"saved{unit}"
+    name = f"saved{redundancy.replace(':', '')}"
     vault = open_vault(open_place(str(tmp_path / "backups"), create=True), None, create=True)
 
     def save():
@@ -135,8 +134,8 @@ def test_backups(cluster, states, tmp_path, redundancy, unit):
     for seed in (10, 20):  # the second time, the snapshot that owned the unchanged blocks is deleted
         scatter(cluster, name, seed)
         saved = save()
-        assert saved.read_bytes == len(SCATTERED) * unit
-        assert saved.sent_bytes < len(SCATTERED) * unit + PAGE
+        assert saved.read_bytes == len(SCATTERED) * PAGE
+        assert saved.sent_bytes < len(SCATTERED) * PAGE + PAGE
     for _ in history(cluster, states, name):
         save()
     backup = find(vault, name)
@@ -144,9 +143,9 @@ def test_backups(cluster, states, tmp_path, redundancy, unit):
 
 
 @SCHEMES
-def test_mirrors(cluster, second, states, redundancy, unit):
+def test_mirrors(cluster, second, states, redundancy):
     """A run reads and sends what was written, and the mirror has the right bytes after each run."""
-    name = f"mirrored{unit}"
+    name = f"mirrored{redundancy.replace(':', '')}"
 
     def mirror():
         states.reads.clear()
@@ -160,7 +159,7 @@ def test_mirrors(cluster, second, states, redundancy, unit):
     mirror()
     scatter(cluster, name, 2)
     assert mirror() == len(SCATTERED) * PAGE
-    assert sum(states.reads) == 2 * len(SCATTERED) * unit  # of both snapshots
+    assert sum(states.reads) == 2 * len(SCATTERED) * PAGE  # of both snapshots
     for _ in history(cluster, states, name):
         mirror()
 

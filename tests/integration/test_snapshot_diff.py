@@ -213,7 +213,7 @@ def test_no_change_is_missed(request, kind, redundancy, encrypted):
     snap(cluster, name, "d")
 
     check_pairs(cluster, name, "abcd")
-    unit = {"2": PAGE, "2:1": 2 * PAGE}[redundancy] if kind == "thin" else MiB
+    unit = PAGE if kind == "thin" else MiB
     wanted = [(7 * PAGE // unit * unit, unit)]
     assert [one[:2] for one in by_python(cluster, name, "a", "d")] == wanted
     assert by_nbdinfo(cluster, name, "a", "d") == wanted

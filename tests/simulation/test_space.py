@@ -35,7 +35,7 @@ async def figures(node, unit=BLOCK, wait_s=10):
     with trio.fail_after(wait_s + 2):
         found = await node.sheep.control.overview.space(wait_s=wait_s)
     return {
-        (one.name, one.snap_id): (one.real_bytes / unit, one.exclusive_bytes and one.exclusive_bytes / unit)
+        (one.name, one.snap_id): tuple(size and round(size / unit, 2) for size in (one.real_bytes, one.exclusive_bytes))
         for one in found.values()
     }
 
@@ -62,11 +62,11 @@ HISTORY = {("disk", 1): (4, 1), ("disk", 2): (6, 2), ("disk", 3): (6, 0), ("disk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("policy", "unit"), [(0, BLOCK), (0x11, 2 * BLOCK)], ids=["3", "2:1"])
+@pytest.mark.parametrize(("policy", "unit"), [(0, BLOCK), (0x11, 2 * BLOCK / 1.5)], ids=["3", "2:1"])
 def test_snapshots_and_a_clone(policy, unit):
     """Every node reports the same figures, and deleting a snapshot frees its exclusive bytes.
 
-    With 2:1, a write of one block takes a block in each of the two data shards.
+    With 2:1, a write of one block takes a block in one data shard and in the parity. One copy is two thirds of that.
     """
 
     def stored(simulation):
@@ -90,8 +90,8 @@ def test_snapshots_and_a_clone(policy, unit):
         assert await figures(node, unit, wait_s=0) == {key: (real, None) for key, (real, _) in expected.items()}
         await trio.sleep(UPKEEP_S)
         assert await figures(node, unit) == expected
-        # Its two blocks are gone from each node, and the one that only "third" still has is now exclusive there.
-        assert stored(simulation) - before == 3 * (1 - 2) * BLOCK
+        # Its two blocks are gone, and the one that only "third" still has is now exclusive.
+        assert stored(simulation) - before == (2 if policy else 3) * (1 - 2) * BLOCK
 
         await orders.delete("clone")
         await trio.sleep(UPKEEP_S)
