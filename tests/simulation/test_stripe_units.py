@@ -171,7 +171,7 @@ def test_shards_of_the_former_layout(monkeypatch):
     on_thin(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
+@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 2))
 @pytest.mark.parametrize("fault", slow_except(["one", "all", "all and a disk"], "all and a disk"))
 def test_interrupted_partial_writes(fault, seed, machines, monkeypatch, tmp_path):
     """Nodes die during writes of single blocks. Each block is old or new, and its neighbour in the stripe is intact."""
@@ -183,8 +183,8 @@ def test_interrupted_partial_writes(fault, seed, machines, monkeypatch, tmp_path
         await simulation.start(1, gateways=True)
         await simulation.settled()
         random, gateway = simulation.fork_random(), simulation.nodes[-1]
-        await api(simulation, 4).create_volume("disk", 4 * MiB)
-        blocks = [(index * MiB) // BLOCK + number for index in range(4) for number in range(8)]
+        await api(simulation, 4).create_volume("disk", 12 * MiB)
+        blocks = [(index * MiB) // BLOCK + number for index in range(12) for number in range(4)]
         verifier = verifying.Guest(numbers=iter(lambda: random.getrandbits(64), None))
 
         async def write(guest, block):
@@ -208,21 +208,28 @@ def test_interrupted_partial_writes(fault, seed, machines, monkeypatch, tmp_path
         for block in blocks:
             await write(guest, block)
         await trio.sleep(5)
-        victim = random.randrange(4)
+        victim, deaf = random.sample(range(4), 2)
         async with trio.open_nursery() as tasks:
             for first in blocks[::2]:
                 tasks.start_soon(keep_writing, guest, first + random.randrange(2))
             await trio.sleep(random.uniform(0.05, 0.15))
+            for node in simulation.nodes:  # so that many writes reach only some of their nodes
+                if node.number != deaf:
+                    simulation.network.cut(node.host, simulation.nodes[deaf].host)
+            await trio.sleep(0.03)
             tasks.cancel_scope.cancel()
         if fault == "one":  # with the gateway, so that nobody repeats a write
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(gateway.kill)
                 tasks.start_soon(simulation.nodes[victim].kill)
+            simulation.network.break_connections(simulation.nodes[deaf].host, None)
+            simulation.heal()
             await simulation.settled()
             await check()
             await simulation.restart(victim)
         else:
             await Outage(simulation).crash()
+            simulation.heal()
             if fault == "all and a disk":
                 machines.abandon(machines.stores.pop(victim))
                 shutil.rmtree(tmp_path / str(victim))

@@ -20,6 +20,7 @@ collect_ignore = (
         "objects/test_held_writes.py",
         "objects/test_peer_writes.py",
         "objects/test_shard_leases.py",
+        "objects/test_stripe_units.py",
         "objects/test_striped.py",
         "objects/test_striped_order.py",
         "objects/test_write_batches.py",
