@@ -94,6 +94,7 @@ class Negotiates(Protocol):
     """Who answers what comes before the requests."""
 
     zeroes: bool
+    structured: bool
     spawn: Spawn
 
     def client_flags(self, flags: int) -> None: ...
@@ -195,7 +196,7 @@ class Connection:
         self._closing = True
         self.decoder.drop()
         if not self._inflight and not self._passing:
-            self._flush()
+            self.flush()
             self._close()
 
     def _close(self) -> None:
@@ -208,7 +209,7 @@ class Connection:
 
         :return: bytes that were received and not looked at.
         """
-        self._flush()
+        self.flush()
         self.retired = self._gone = self._closing = self._told = True
         waiting = self.decoder.waiting
         self.decoder.drop()
@@ -236,7 +237,7 @@ class Connection:
         decoder = self.decoder
         while True:
             self._passing = False
-            self._flush()
+            self.flush()
             if self._closing:
                 if not self._inflight:
                     self._close()
@@ -287,7 +288,8 @@ class Connection:
         if not self._passing and (self.decoder.blocked or self._closing):
             self._end_pass()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """The channel has all replies so far."""
         out = self._out
         if out:
             self._out = []
@@ -298,7 +300,7 @@ class Connection:
         """``data`` leaves, in order."""
         self._out.append(data)
         if not self._passing:
-            self._flush()
+            self.flush()
 
     # ---- negotiation
 
@@ -464,7 +466,7 @@ class Connection:
         elif self.decoder.blocked or self._closing:
             self._end_pass()
         else:
-            self._flush()
+            self.flush()
 
     def _begin(self, length: int = 0) -> None:
         self._inflight += 1
