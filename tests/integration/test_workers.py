@@ -72,12 +72,14 @@ class Host:
         assert pid is not None
         os.kill(pid, how)
 
+    def supervisor(self) -> int | None:
+        pid = next(filter(None, map(self.pid, range(WORKERS))), None)
+        return None if pid is None else int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
     def stop(self) -> None:
         """Stops the supervisor, as a service manager does."""
-        pid = next(filter(None, map(self.pid, range(WORKERS))), None)
-        if pid is not None:
-            parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-            os.kill(parent, signal.SIGTERM)
+        if (supervisor := self.supervisor()) is not None:
+            os.kill(supervisor, signal.SIGTERM)
             wait_until(lambda: not any(map(self.pid, range(WORKERS))), "the end of all workers")
 
     def wait_members(self, count: int) -> None:
@@ -171,6 +173,32 @@ def test_keys_reach_every_worker_and_outlast_a_crash(host: Host) -> None:
         assert guest.read(0, len(BLOCK)) == BLOCK
     host.dog("vdi", "key", "unload", "locked")
     assert loaded() == [False] * WORKERS
+
+
+@pytest.mark.slow
+def test_an_absent_worker_costs_no_data(host: Host) -> None:
+    """On a single host it has the only replicas. Writes can fail meanwhile, and every acknowledged one stays."""
+    host.dog("vdi", "create", "-z", "20", "single", "64M")
+    expected = {number << 20: bytes([number + 1]) * 4096 for number in range(32)}
+    with host.guest("single") as guest:
+        for offset, data in expected.items():
+            guest.write(offset, data)
+        victim, supervisor = 2 if host.servers("single") == [1] else 1, host.supervisor()
+        assert supervisor is not None
+        os.kill(supervisor, signal.SIGSTOP)  # it would start the worker again after a second
+        try:
+            host.send(victim, signal.SIGKILL)
+            wait_until(lambda: len(host.dog("node", "list", "-r").splitlines()) < WORKERS, "the others to notice")
+            for offset in range(4096, 64 << 20, 1 << 20):
+                with suppress(SheepdogError):
+                    guest.write(offset, BLOCK)
+                    expected[offset] = BLOCK
+        finally:
+            os.kill(supervisor, signal.SIGCONT)
+    host.wait_members(WORKERS)
+
+    with host.guest("single") as guest:
+        assert [offset for offset, data in expected.items() if guest.read(offset, len(data)) != data] == []
 
 
 @pytest.mark.slow

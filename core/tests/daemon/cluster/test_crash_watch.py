@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.cluster.crash_watch import CrashWatch
+from sheepdog.daemon.cluster.crash_watch import CrashWatch, watched
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -71,3 +71,11 @@ async def test_proof(reset, listens, dead):
     await transport.aclose()
 
     assert expelled == ([other.id] if dead else [])
+
+
+def test_every_worker_is_watched_from_another_host():
+    """The workers of a host can die together, and then none of them tells of the others."""
+    members = [NodeId.of(f"10.0.0.{host}", 7000 + worker) for host in (1, 2, 3) for worker in range(4)]
+
+    assert {node for me in members for node in watched(members, me) if node.address != me.address} == set(members)
+    assert watched(members[::4], members[0]) == [members[4], members[8]]

@@ -7,8 +7,8 @@ connection is only a suspicion: a firewall can refuse connections to a living pr
   process has closed the connection or died. A firewall drops or resets;
 * right afterwards, nothing listens at its port.
 
-Each member keeps such a connection to the next ``WATCHED`` members. Hosts that die or are cut off close nothing, and
-are left to the cluster driver.
+Each member keeps such a connection to the next ``WATCHED`` members, and to all members on the next host, whose
+workers can die together. Hosts that die or are cut off close nothing, and are left to the cluster driver.
 """
 
 from __future__ import annotations
@@ -36,6 +36,15 @@ CONNECT_S = 5.0
 SOON_S, LATER_S = 0.02, 1.0  # between attempts to connect, within that time and after it
 
 
+def watched(members: list[NodeId], me: NodeId) -> list[NodeId]:
+    """Those that a member watches. Each member is watched from another host, if there is one."""
+    at = members.index(me)
+    others = members[at + 1 :] + members[:at]
+    hosts = list(dict.fromkeys(node.address for node in members))
+    following = hosts[(hosts.index(me.address) + 1) % len(hosts)]
+    return [node for rank, node in enumerate(others) if rank < WATCHED or node.address == following != me.address]
+
+
 class CrashWatch:
     """The part of one sheep."""
 
@@ -52,8 +61,7 @@ class CrashWatch:
 
     def _state_changed(self) -> None:
         members, me = [node.id for node in self._state.members], self._state.me.id
-        at = members.index(me) if me in members and self._state.serving else -1
-        wanted = (members[at + 1 :] + members[:at])[:WATCHED] if at >= 0 else []
+        wanted = watched(members, me) if me in members and self._state.serving else []
         for node in [node for node in self._watches if node not in wanted]:
             self._watches.pop(node).cancel()
         for node in wanted:
