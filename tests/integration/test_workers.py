@@ -8,6 +8,7 @@ import pty
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
@@ -222,7 +223,10 @@ def test_a_disk_is_plugged_and_drained_for_all(host: Host) -> None:
 
 @pytest.mark.slow
 def test_rotation_and_restart(host: Host) -> None:
-    """All workers follow new secrets and a new log, and start again with them, but not in another number."""
+    """All workers follow new secrets and a new log, and start again with them, but not in another number.
+
+    One of them gets all TLS connections of a client, whose volumes are not known in time.
+    """
     host.dog("cluster", "rotate", "secret")
     host.dog("cluster", "rotate", "authority")
     host.send(1, signal.SIGHUP)
@@ -234,8 +238,14 @@ def test_rotation_and_restart(host: Host) -> None:
     for number in (1, WORKERS + 1):
         done = host.run("sheep", "--config", host.config, "--workers", number)
         assert done.returncode == 1 and f"has the data of {WORKERS} workers" in done.stderr
-    assert host.run("sheep", "--config", host.config).returncode == 0
+    address, certificate = f"unix:{host.place}/nbd.sock", host.place / "nbd.pem"
+    host.dog("cluster", "certificate", "node", certificate, "--host", "localhost")
+    assert host.run("sheep", "--config", host.config, "--nbd", f"{address},tls-cert={certificate}").returncode == 0
     host.wait_members(WORKERS)
-    for name in host.spread("later"):
-        with host.guest(name) as guest:
+    names = host.spread("later")
+    for name in names:
+        with NbdClient.connect(address, tls=ssl.create_default_context(cafile=certificate)) as guest:
+            guest.go(name)
             guest.write(0, BLOCK)
+
+    assert len({number for name in names for number in host.servers(name)}) == 1
