@@ -92,6 +92,7 @@ def test_other_clients_stay_connected(cluster, tmp_path):
         NbdClient.connect(f"127.0.0.1:{cluster.sheep[0].nbd_port}") as client,
     ):
         client.go("spared")
+        machine.monitor("query-status")  # QEMU answers only when it has opened the disk
         cluster.dog("vdi", "resize", "spared", "40M")
         with NbdClient.connect(f"127.0.0.1:{cluster.sheep[0].nbd_port}") as later:
             assert later.go("spared").size_bytes == 40 * MiB
