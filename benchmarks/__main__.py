@@ -52,16 +52,13 @@ class Bench:
     plan: Plan
     size_bytes: int
     checkouts: Sequence[Path]
-    workers: Sequence[int] = ()
 
     def directory(self) -> Path:
         return Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
 
-    def sheepdog(
-        self, checkout: Checkout, *init_options: str, host_count: int = 3, spare: int = 0, workers: int = 1
-    ) -> Sheepdog:
+    def sheepdog(self, checkout: Checkout, *init_options: str, host_count: int = 3, spare: int = 0) -> Sheepdog:
         directory = self.directory()  # first, so that it is removed after the hosts
-        return Sheepdog(self.stack.enter_context(hosts(host_count)), directory, checkout, init_options, spare, workers)
+        return Sheepdog(self.stack.enter_context(hosts(host_count)), directory, checkout, init_options, spare)
 
     def named_checkouts(self) -> dict[str, Checkout]:
         checkouts = [Checkout(path) for path in self.checkouts] or [Checkout()]
@@ -85,14 +82,7 @@ class Bench:
         return side_by_side(take_turns(self.beside_ceph(), self.plan))
 
     def endurance(self) -> str:
-        """long and shared loads beside Ceph RBD, or for the named checkouts or numbers of workers"""
-        if self.workers:
-            volumes = {
-                f"{name}, workers: {count}": Volume(self.sheepdog(one, workers=count), "bench", self.size_bytes)
-                for name, one in self.named_checkouts().items()
-                for count in self.workers
-            }
-            return endurance.measure(volumes, self.plan)
+        """long and shared loads beside Ceph RBD, or for the named checkouts"""
         return endurance.measure(self.of_checkouts() if self.checkouts else self.beside_ceph(), self.plan)
 
     def erasure(self) -> str:
@@ -265,7 +255,7 @@ def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.set_defaults(rows=None, attach=None, checkouts=[], workers=[])
+    parser.set_defaults(rows=None, attach=None, checkouts=[])
     common = argparse.ArgumentParser(add_help=False)
     common.add_argument("--rounds", type=positive(int), default=3, help="of each row (default: 3)")
     common.add_argument("--seconds", type=positive(float), help="of each load")
@@ -276,8 +266,6 @@ def parse_arguments() -> argparse.Namespace:
         sub = subparsers.add_parser(name, parents=[common], help=subcommand.measure.__doc__)
         if subcommand.takes_checkouts:
             sub.add_argument("checkouts", nargs="*", type=Path, help="the changed source tree, then the baseline")
-        if name == "endurance":
-            sub.add_argument("--workers", type=positive(int), action="append", help="on each host; may be repeated")
         if subcommand.rows:
             sub.add_argument("--rows", help="some of " + ",".join(row.name for row in subcommand.rows))
             sub.add_argument(
@@ -323,7 +311,7 @@ def main() -> int:
             plan = Plan(rows, arguments.rounds, arguments.seconds or subcommand.seconds, arguments.attach)
             size_bytes = (arguments.size or subcommand.size_mib) * MiB
             with ExitStack() as stack:
-                table = subcommand.measure(Bench(stack, plan, size_bytes, arguments.checkouts, arguments.workers))
+                table = subcommand.measure(Bench(stack, plan, size_bytes, arguments.checkouts))
             print(f"## {name}\n\n{table}", flush=True)
             if arguments.update:
                 update_page(arguments.update, name, table)

@@ -24,17 +24,7 @@ ROWS = (
 )
 STREAM = Row("stream", "the neighbour's writes", "write", MiB, 8)
 GUESTS, SNAPSHOTS = 16, 5
-TITLES = [
-    "row",
-    "load",
-    "system",
-    "requests/s",
-    "p99, ms",
-    "longest, ms",
-    "CPU, µs",
-    "busiest thread, µs",
-    "of its host, %",
-]
+TITLES = ["row", "load", "system", "requests/s", "p99, ms", "longest, ms", "CPU, µs", "busiest thread, µs"]
 
 
 class Guest(NamedTuple):
@@ -115,15 +105,13 @@ def _load(cluster: Cluster, guests: Sequence[Guest]) -> tuple[float, ...]:
     """Runs the guests at once, and returns the numbers of a line of the table."""
     pids = cluster.pids()
     jobs = [word for one in guests for word in cluster.fio_job(one.volume, one.size_bytes, one.row, one.seconds)]
-    hosts = [cluster.network.pids(index) for index in range(cluster.network.count)]
-    before_s, threads_before_s = [cpu_s(its) for its in hosts], _threads_s(pids)
+    before_s, threads_before_s = cpu_s(pids), _threads_s(pids)
     output = run(*cluster.network.command(0), "fio", "--output-format=json", *jobs)
-    used_s = [cpu_s(its) - before for its, before in zip(hosts, before_s, strict=True)]
-    busiest_s = [max(now_s - threads_before_s.get(one, 0) for one, now_s in _threads_s(its).items()) for its in hosts]
-    share = max(thread_s / max(host_s, thread_s, 1e-9) for thread_s, host_s in zip(busiest_s, used_s, strict=True))
+    used_s = cpu_s(pids) - before_s
+    busiest_s = max(now_s - threads_before_s.get(thread, 0) for thread, now_s in _threads_s(pids).items())
     report = parse_report(output, [guest.volume for guest in guests if not guest.counts])
-    cpu_us, thread_us = (seconds / report.requests * 1e6 for seconds in (sum(used_s), max(busiest_s)))
-    return report.per_second, report.p99_ms, report.longest_ms, cpu_us, thread_us, 100 * share
+    cpu_us, thread_us = (seconds / report.requests * 1e6 for seconds in (used_s, busiest_s))
+    return report.per_second, report.p99_ms, report.longest_ms, cpu_us, thread_us
 
 
 def _threads_s(pids: Sequence[int]) -> dict[Path, float]:

@@ -26,8 +26,6 @@ IDLE_CORES = 0.2
 class Cluster(ABC):
     """Servers on the hosts of ``network``, with all their files below ``directory``. Clients run on the first host."""
 
-    idle_cores = IDLE_CORES
-
     def __init__(self, network: Network, directory: Path) -> None:
         self.network, self.directory = network, directory
 
@@ -60,7 +58,7 @@ class Cluster(ABC):
         pids = self.pids()
         before_s = cpu_s(pids)
         time.sleep(0.5)
-        return cpu_s(pids) - before_s < self.idle_cores * 0.5
+        return cpu_s(pids) - before_s < IDLE_CORES * 0.5
 
     def drop_cache(self) -> None:
         """None of the cluster's files is in the page cache, as with disks that are much larger than memory."""

@@ -17,21 +17,13 @@ from .programs import BenchmarkError, Checkout, kill_host, run, wait_for
 
 
 class Sheepdog(Cluster):
-    """A sheep on each host, or several ``workers``, except on the last ``spare`` ones."""
+    """One sheep on each host, except on the last ``spare`` ones."""
 
     def __init__(
-        self,
-        network: Network,
-        directory: Path,
-        checkout: Checkout,
-        init_options: Sequence[str] = (),
-        spare: int = 0,
-        workers: int = 1,
+        self, network: Network, directory: Path, checkout: Checkout, init_options: Sequence[str] = (), spare: int = 0
     ) -> None:
         super().__init__(network, directory)
         self.checkout = checkout
-        self.idle_cores *= workers
-        self._workers = ("--workers", workers) if workers > 1 else ()
         self._token = re.findall(r"sheep1_\S+", self._set_up(0, "init", *init_options))[0]
         for index in range(1, network.count - spare):
             self.join(index)
@@ -47,7 +39,7 @@ class Sheepdog(Cluster):
         return run(
             *self.network.command(index), self.checkout.sheep, verb, "--address", self.network.host(index),
             "--directory", self.data_directory(index), "--config", self._config(index), "--no-service", "--yes", *words,
-            *self._workers, environment=self.checkout.environment,
+            environment=self.checkout.environment,
         )  # fmt: skip
 
     def join(self, index: int) -> None:

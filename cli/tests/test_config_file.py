@@ -44,7 +44,6 @@ SAME = {
     "traces": ('"http://c:4318,every=5"', "http://c:4318,every=5"),
     "transport": ('"tcp"', "tcp"),
     "vnodes": ("3", "3"),
-    "workers": ("4", "4"),
     "wq-threads": ("{ net = 2, gway_fwd = 3 }", "net=2,gway_fwd=3"),
     "web": ('"8080,token-file=/t"', "8080,token-file=/t"),
     "zone": ("4294967295", "4294967295"),

@@ -39,8 +39,8 @@ def test_what_each_gets() -> None:
     fronts = [[f"{front.name}:{front.options}" for front in one.front_ends] for one in family]
     assert fronts == [
         ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9540", "web:8080"],
-        ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9541"],
-        ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9542"],
+        ["nbd:10809", "metrics:[::1]:9541"],
+        ["nbd:10809", "metrics:[::1]:9542"],
     ]
     assert all(one.shares_ports and one.pid_file is None and one.zone == 3 for one in family)
 
@@ -68,36 +68,6 @@ def test_one_voter(tmp_path) -> None:
     clusters = [one.cluster for one in siblings(parse("--processes", "-c", driver, *PATHS))]
 
     assert clusters == [driver, f"{driver},self=none", f"{driver},self=none"]
-
-
-def test_one_raft_port(tmp_path) -> None:
-    """Only the first has the Raft port that ``sheep init`` writes, or another one could take it from the voter."""
-    driver = f"raft:10.0.0.1:7100,password-file={tmp_path}/secret"
-    first = f"{driver},self=none,listen=10.0.0.1:7100"
-
-    assert [one.cluster for one in siblings(parse("--processes", "-c", first, *PATHS))][:2] == [
-        first,
-        f"{driver},self=none",
-    ]
-
-
-def test_workers_share_the_directories() -> None:
-    """Each has a part of every disk and of the scrub's rate. The first has the base directory itself."""
-    family = siblings(parse("--workers", "2", "--scrub", "rate=50", "-l", "dir=/tmp", "/base,/a,/b"))
-
-    assert [(one.port, one.worker, one.base, one.disks) for one in family] == [
-        (7000, 0, "/base", ("/a/worker0", "/b/worker0")),
-        (7001, 1, "/base/worker1", ("/a/worker1", "/b/worker1")),
-    ]
-    assert {(one.workers, one.scrub.rate_bytes, one.log.path) for one in family} == {(2, 25_000_000, "/tmp/sheep.log")}
-
-
-@pytest.mark.parametrize("words", [("0",), ("17",), ("2", "--processes"), ("2", "--witness")])
-def test_refused_workers(words: tuple[str, ...], capsys) -> None:
-    """Neither another way to divide the disks nor a witness goes with several workers."""
-    with pytest.raises(BadUsage):
-        parse("--workers", *words, "/base")
-    assert "workers" in capsys.readouterr().err
 
 
 def test_too_few_ports() -> None:

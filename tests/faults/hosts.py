@@ -49,23 +49,6 @@ def wait_for(true: Callable[[], bool], what: str) -> None:
     say(f"waited {now() - start:.1f} s for {what}")
 
 
-def _runs(pid: int) -> bool:
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    # The main thread can be a zombie while other threads still hold the lock and the ports.
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return state != "Z" or len(os.listdir(f"/proc/{pid}/task")) > 1
-    return False
-
-
-def _children(pid: int) -> list[int]:
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    return []
-
-
 class Hosts:
     """Use it in a ``with`` block inside that of the network. The logs and data stay in ``base``."""
 
@@ -76,9 +59,7 @@ class Hosts:
         self.pids: dict[int, int] = {}
         self.programs: dict[int, Path] = {}  # the directory of sheep and dog, on hosts that run another release
         self.witness: int | None = None  # the host that joins as one
-        self.workers = 1  # of each host but the witness
         self._token = ""
-        self._signalled: dict[int, list[int]] = {}
         self._children: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Hosts:
@@ -117,10 +98,8 @@ class Hosts:
     def _set_up(self, host: int, *words: str) -> str:
         self._config(host).parent.mkdir(parents=True)
         place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
-        workers = ("--workers", str(self.workers)) if self.workers > 1 and host != self.witness else ()
-        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place, *workers)
-        pids = self.network.pids(host)
-        self.pids[host] = next(pid for pid in pids if not any(pid in _children(other) for other in pids))
+        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place)
+        self.pids[host] = self.network.pids(host)[0]
         return output
 
     # ---- processes
@@ -134,31 +113,21 @@ class Hosts:
         self.pids[host] = child.pid
 
     def runs(self, host: int) -> bool:
-        return _runs(self.pids[host])
-
-    def processes(self, host: int) -> list[int]:
-        """The sheep of a host, or its supervisor and then its workers."""
-        return [self.pids[host], *(_children(self.pids[host]) if self.workers > 1 else ())]
-
-    def worker(self, host: int, number: int) -> int:
-        """The process of one of the workers of a host."""
-        for pid in self.processes(host)[1:]:
-            if Path(f"/proc/{pid}/comm").read_text().strip() == f"sheep:{DATA_PORT + number}":
-                return pid
-        raise AssertionError(f"host {host} has no worker {number}")
+        try:
+            state = Path(f"/proc/{self.pids[host]}/stat").read_text().rpartition(")")[2].split()[0]
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        # The main thread can be a zombie while other threads still hold the lock and the ports.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return state != "Z" or len(os.listdir(f"/proc/{self.pids[host]}/task")) > 1
+        return False
 
     def send(self, host: int, number: signal.Signals) -> None:
-        """SIGTERM goes to one process, as from an administrator. Other signals hit the whole host."""
         assert self.runs(host), f"the sheep of host {host} has exited by itself"
-        first, *workers = self._signalled[host] = self.processes(host)
-        if workers and number == signal.SIGKILL:
-            os.kill(first, signal.SIGSTOP)  # its end would let the workers stop in order
-        for pid in (first,) if number == signal.SIGTERM else (*workers, first):
-            os.kill(pid, number)
+        os.kill(self.pids[host], number)
 
     def wait_exit(self, host: int) -> None:
-        pids = [self.pids[host], *self._signalled.pop(host, ())]
-        wait_until(lambda: not any(map(_runs, pids)), f"the sheep of host {host} to exit", timeout_s=EXIT_S)
+        wait_until(lambda: not self.runs(host), f"the sheep of host {host} to exit", timeout_s=EXIT_S)
 
     def stop(self, *hosts: int, number: signal.Signals = signal.SIGKILL) -> None:
         """All get the signal before one of them is waited for."""
@@ -190,11 +159,10 @@ class Hosts:
         return done.stdout
 
     def healthy(self, members: int = 0, *, asked: int = 0) -> bool:
-        """Whether the cluster has so many hosts, by default all, and ``dog cluster health`` finds nothing."""
+        """Whether the cluster has so many members, by default all hosts, and ``dog cluster health`` finds nothing."""
         assert self.runs(asked), f"the sheep of host {asked} does not run; see {self.logs(asked)}"
         done = self.run(asked, "dog", "cluster", "health", "--json", timeout_s=30)
-        nodes = (members or len(self.all)) * self.workers - (self.workers - 1) * (self.witness is not None)
-        return done.returncode == 0 and len(json.loads(done.stdout)["nodes"]) == nodes
+        return done.returncode == 0 and len(json.loads(done.stdout)["nodes"]) == (members or len(self.all))
 
     def wait_healthy(self, members: int = 0, *, asked: int = 0) -> None:
         wait_for(lambda: self.healthy(members, asked=asked), "a healthy cluster")

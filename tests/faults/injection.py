@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import time
@@ -68,24 +67,6 @@ def _stop(hosts: Hosts, step: Step) -> None:
     hosts.send(step.victim, signal.SIGCONT)
 
 
-def _hit_worker(number: signal.Signals) -> Callable[[Hosts, Step], None]:
-    """``step.other`` chooses the worker. The supervisor starts a killed one again."""
-
-    def inject(hosts: Hosts, step: Step) -> None:
-        pid = hosts.worker(step.victim, step.other % hosts.workers)
-        os.kill(pid, number)
-        time.sleep(step.seconds)
-        if number == signal.SIGSTOP:
-            os.kill(pid, signal.SIGCONT)
-
-    return inject
-
-
-def _data_ports(hosts: Hosts, step: Step) -> None:
-    ports = range(DATA_PORT, DATA_PORT + hosts.workers)
-    _drop(lambda _: [packets for port in ports for packets in _both_ways(step.victim, port=port)])(hosts, step)
-
-
 def _drop(selections: Callable[[Step], list[Packets]]) -> Callable[[Hosts, Step], None]:
     def inject(hosts: Hosts, step: Step) -> None:
         hosts.network.drop(*selections(step))
@@ -137,16 +118,13 @@ FAULTS: dict[str, Fault] = {
     "deaf": Fault(_drop(lambda step: [Packets(target=step.victim)])),
     "mute": Fault(_drop(lambda step: [Packets(source=step.victim)])),
     "partial": Fault(_drop(lambda step: _both_ways(step.victim, step.other)), _pair),
-    "dataport": Fault(_data_ports),
+    "dataport": Fault(_drop(lambda step: _both_ways(step.victim, port=DATA_PORT))),
     "raftport": Fault(_drop(lambda step: _both_ways(step.victim, port=RAFT_PORT))),
     "loss": Fault(_drop(lambda step: _both_ways(step.victim, percent=LOSS_PERCENT))),
     "flap": Fault(_flap),
     "recovery": Fault(_during_recovery, _pair, failures=2),
     "everybody": Fault(_kill_everybody, lambda hosts, _: hosts.all),
-    "killworker": Fault(_hit_worker(signal.SIGKILL), limit_s=KILL_LIMIT_S),
-    "stopworker": Fault(_hit_worker(signal.SIGSTOP)),
 }
-OF_WORKERS = ("killworker", "stopworker")  # only for hosts that have several
 
 
 def random_steps(seed: int, host_count: int, names: list[str]) -> Iterator[Step]:

@@ -23,14 +23,13 @@ EXAMPLES_MAX = 3  # of each kind of finding
 TRACEBACK = "Traceback (most recent call last)"
 
 
-def run(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step], workers: int = 1) -> list[str]:
+def run(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> list[str]:
     """The findings of one run. The logs and data of the hosts stay in ``base``, with the histories after a finding.
 
     With two replicas on three hosts, the last host is a witness.
     """
     with empty_hosts(host_count, base) as hosts:
         hosts.witness = 2 if (host_count, redundancy) == (3, "2") else None
-        hosts.workers = workers
         hosts.set_up(redundancy)
         return _Scenario(hosts, redundancy, seed).run(steps)
 
@@ -41,9 +40,7 @@ class _Scenario:
         copies, _, parity = redundancy.partition(":")
         self._failures_max = int(parity) if parity else int(copies) - 1
         self._workload = Workload(hosts, seed)
-        self._machine = Machine(
-            lambda: [pid for host in hosts.all for pid in hosts.processes(host)], hosts.base / "probe"
-        )
+        self._machine = Machine(lambda: list(hosts.pids.values()), hosts.base / "probe")
         self._windows: list[Window] = []
         self._findings: list[str] = []
 

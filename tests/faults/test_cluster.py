@@ -15,12 +15,11 @@ from sheepdog.testing.processes.services import missing_service
 
 from . import scenario
 from .clock import now, say
-from .injection import FAULTS, OF_WORKERS, Step, random_steps
+from .injection import FAULTS, Step, random_steps
 
 MINUTES = float(os.environ.get("SHEEPDOG_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("SHEEPDOG_SOAK_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
 NAMES = os.environ.get("SHEEPDOG_SOAK_FAULTS", ",".join(FAULTS)).split(",")
-WORKERS = int(os.environ.get("SHEEPDOG_TEST_WORKERS", "2"))
 
 # One fault for each way in which the cluster notices a failure. Each lasts longer than its stall limit, so that a guest
 # that waits for the end of the fault is found. Host 0 ran 'sheep init' and is the first Raft leader.
@@ -37,11 +36,11 @@ SHORT_STEPS = (
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def ride_out(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step], workers: int = 1) -> None:
+def ride_out(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> None:
     if (reason := network.why_not_drop()) is not None:
         missing_service(reason)
     say(f"seed {seed}, {host_count} hosts, redundancy {redundancy}, logs in {base}")
-    findings = scenario.run(base, host_count, redundancy, seed, steps, workers)
+    findings = scenario.run(base, host_count, redundancy, seed, steps)
     if findings:
         summary = f"{len(findings)} findings with seed {seed}. The logs and histories are in {base}."
         pytest.fail("\n\n".join([summary, *findings]), pytrace=False)
@@ -53,38 +52,26 @@ def test_short_run(tmp_path: Path) -> None:
     ride_out(tmp_path, 3, "3", SHORT_SEED, SHORT_STEPS)
 
 
-@pytest.mark.timeout(900)
-def test_short_run_with_workers(tmp_path: Path) -> None:
-    """The same holds if a host's failure is that of several nodes, and if one worker fails, with a vote or without."""
-    of_workers = Step("killworker", 1, 1, 2.0), Step("killworker", 2, 0, 2.0), Step("stopworker", 0, 1, 12.0)
-    ride_out(tmp_path, 3, "3", SHORT_SEED, (*of_workers, *SHORT_STEPS), WORKERS)
-
-
 @pytest.mark.soak
 @pytest.mark.timeout(MINUTES * 60 + 1200)
 @pytest.mark.parametrize(
-    ("host_count", "redundancy", "workers"),
+    ("host_count", "redundancy"),
     [
-        pytest.param(3, "3", 1, id="3_hosts_3_copies"),
-        pytest.param(3, "2:1", 1, id="3_hosts_erasure"),
-        pytest.param(3, "2", 1, id="2_hosts_and_a_witness"),
-        pytest.param(5, "3", 1, id="5_hosts_3_copies"),
-        pytest.param(3, "3", WORKERS, id="3_hosts_with_workers"),
+        pytest.param(3, "3", id="3_hosts_3_copies"),
+        pytest.param(3, "2:1", id="3_hosts_erasure"),
+        pytest.param(3, "2", id="2_hosts_and_a_witness"),
+        pytest.param(5, "3", id="5_hosts_3_copies"),
     ],
 )
-def test_long_run(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], host_count: int, redundancy: str, workers: int
-) -> None:
+def test_long_run(tmp_path: Path, capsys: pytest.CaptureFixture[str], host_count: int, redundancy: str) -> None:
     """The same holds for random faults of every kind, for as many minutes as asked."""
     if unknown := [name for name in NAMES if name not in FAULTS]:
         pytest.fail(f"SHEEPDOG_SOAK_FAULTS names {unknown}; the faults are {', '.join(FAULTS)}", pytrace=False)
 
-    names = [name for name in NAMES if workers > 1 or name not in OF_WORKERS]
-
     def steps() -> Iterable[Step]:
         end = now() + MINUTES * 60  # a generator runs this line at the first fault, so the setup does not count
-        yield from itertools.takewhile(lambda _: now() < end, random_steps(SEED, host_count, names))
+        yield from itertools.takewhile(lambda _: now() < end, random_steps(SEED, host_count, NAMES))
 
     with capsys.disabled():
         print()
-        ride_out(tmp_path, host_count, redundancy, SEED, steps(), workers)
+        ride_out(tmp_path, host_count, redundancy, SEED, steps())

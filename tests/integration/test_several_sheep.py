@@ -22,7 +22,7 @@ from sheepdog.testing.processes.sheep import ports_in_a_row
 pytestmark = [pytest.mark.processes]
 
 COUNT = 3
-SERVED = re.compile(r"nbd client \S+ opened (disk\d)")
+SERVED = re.compile(r"nbd client \S+ opened disk")
 
 
 def sheep_with(module: str, constant: str, value: int) -> list[str]:
@@ -92,19 +92,19 @@ def family(tmp_path: Path) -> Iterator[Family]:
 
 
 def test_guests_are_dealt_out(family: Family) -> None:
-    """All serve at one port. They share the volumes evenly, and one has all connections to a volume."""
-    for number in range(COUNT):
-        family.dog("vdi", "create", f"disk{number}", "16M")
+    """All listen at one port, and each guest sees the same disk, whichever sheep serves it."""
+    family.dog("vdi", "create", "disk", "16M")
     assert len(family.processes()) == family.members() == COUNT
     for number in range(24):
         with NbdClient.connect(f"{HOST}:{family.nbd_port}") as guest:
-            guest.go(f"disk{number % COUNT}")
-            if number >= COUNT:
-                assert guest.read((number - COUNT) * 4096, 4096) == bytes([number - COUNT]) * 4096
+            guest.go("disk")
+            if number:
+                assert guest.read((number - 1) * 4096, 4096) == bytes([number - 1]) * 4096
             guest.write(number * 4096, bytes([number]) * 4096)
 
-    served = sorted(SERVED.findall(log) for log in family.logs())
-    assert served == [[f"disk{number}"] * (24 // COUNT) for number in range(COUNT)]
+    served = [len(SERVED.findall(log)) for log in family.logs()]
+    assert sum(served) == 24
+    assert sum(count > 0 for count in served) > 1, served
 
 
 def test_one_that_dies_comes_back(family: Family) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
 from typing import Any
 
@@ -16,7 +15,6 @@ AUTHORITY_NAME = "authority.pem"
 NODE_NAME = "node.pem"
 NBD_SOCKET_NAME = "nbd.sock"
 RUN_DIRECTORY = "/run/sheepdog"
-WORKERS_MAX = 16
 
 
 def config_path() -> str:
@@ -37,21 +35,6 @@ def nbd_socket(config: str) -> str:
     return os.path.join(
         RUN_DIRECTORY if directory == os.path.dirname(SYSTEM_CONFIG) else directory, prefix + NBD_SOCKET_NAME
     )
-
-
-def worker_base(base: str, number: int) -> str:
-    """The base directory of one of the workers that share ``base``."""
-    return worker_disk(base, number) if number else base
-
-
-def worker_disk(disk: str, number: int) -> str:
-    """The directory of a worker on a disk that the workers share."""
-    return os.path.join(disk, f"worker{number}")
-
-
-def shared_disk(path: str) -> str:
-    """What the operator calls the directory in which a worker has its objects. Any other path stays as it is."""
-    return re.sub(r"/worker\d+(?=(/obj)?\Z)", "", path)
 
 
 def _own_config() -> str:
@@ -117,8 +100,6 @@ def local_sockets() -> dict[int, str]:
     from sheepdog.toolkit.access_file import SOCKET, read_access
 
     bases = [os.path.join(directory, str(base)) for base in (named if isinstance(named, list) else [named])]
-    if type(workers := settings.get("workers")) is int and 1 < workers <= WORKERS_MAX:
-        bases = [worker_base(bases[0], number) for number in range(workers)]
     try:
         modes = (str(settings.get("local-access", "")).strip().lower(), read_access(bases[0]).local_access)
     except ConfigError as error:

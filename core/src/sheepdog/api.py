@@ -29,7 +29,7 @@ from sheepdog.contracts.cluster import (
     Updated,
 )
 from sheepdog.contracts.commands import CommandChannel
-from sheepdog.contracts.frontend import FrontEnd, FrontEndContext, Resume, Siblings
+from sheepdog.contracts.frontend import FrontEnd, FrontEndContext
 from sheepdog.contracts.hookspecs import hookimpl
 from sheepdog.contracts.host_paths import HostPath, HostPaths, Offer
 from sheepdog.contracts.hypervolumes import HeldMap, Hypervolume, Hypervolumes
@@ -414,7 +414,6 @@ __all__ = [
     "RemoteVolumes",
     "RequestError",
     "Reserve",
-    "Resume",
     "Ring",
     "Role",
     "ScrubProgress",
@@ -432,7 +431,6 @@ __all__ = [
     "ShardVersion",
     "ShardWrite",
     "SheepdogError",
-    "Siblings",
     "Span",
     "Staged",
     "StoppedDisk",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 
 from sheepdog.client.connection import Connection
@@ -35,11 +35,6 @@ def shown_names(session: Session, nodes: Iterable[str] = ()) -> HostNames:
     :param nodes: those whose zones are shown.
     """
     return HostNames(hostnames(session.address, session.connect), nodes) if sys.stdout.isatty() else NO_NAMES
-
-
-def shown_rows(names: HostNames, nodes: Mapping[str, object]) -> dict[str, list[str]]:
-    """As ``HostNames.rows``. Unless stdout is a terminal, each node has a row."""
-    return names.rows(nodes) if sys.stdout.isatty() else {names.node(node): [node] for node in nodes}
 
 
 def cluster_address(name: str, address: str, connect: Connect) -> str | None:

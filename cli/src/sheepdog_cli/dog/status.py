@@ -159,15 +159,11 @@ def _job_lines(jobs: Mapping[str, JobProgress], names: HostNames) -> list[str]:
 
 def _host_lines(hosts: Sequence[Host], loads: Mapping[str, Load], names: HostNames) -> list[str]:
     rows = [("Host", "Zone", "Used", "Size", "Requests/s", "State")]
-    by_name = {host.name: host for host in sorted(hosts, key=lambda host: (host.state == "up", not host.notes))}
-    groups = names.rows({name: (host.zone, host.state, host.notes) for name, host in by_name.items()})
-    for title, group in list(groups.items())[:HOSTS_MAX]:
-        host = by_name[group[0]]
-        space = sum(by_name[name].used_bytes for name in group), sum(by_name[name].size_bytes for name in group)
-        used, size = map(format_size, space) if space[1] else ("-", "-")
+    for host in sorted(hosts, key=lambda host: (host.state == "up", not host.notes))[:HOSTS_MAX]:
+        space = map(format_size, (host.used_bytes, host.size_bytes)) if host.size_bytes else ("-", "-")
         zone = "-" if host.zone is None else names.zone(host.zone)
-        measured = [loads[name] for name in group if name in loads]
-        rate = rate_text(Load(measured).total.requests) if measured else "-"
-        rows.append((title, zone, used, size, rate, ", ".join([host.state, *host.notes])))
-    more = [f"and {len(groups) - HOSTS_MAX} more; 'dog node states' lists all"] * (len(groups) > HOSTS_MAX)
+        rate = rate_text(loads[host.name].total.requests) if host.name in loads else "-"
+        used, size = space
+        rows.append((names.node(host.name), zone, used, size, rate, ", ".join([host.state, *host.notes])))
+    more = [f"and {len(hosts) - HOSTS_MAX} more; 'dog node states' lists all"] * (len(hosts) > HOSTS_MAX)
     return table(rows, "<<>>><") + more

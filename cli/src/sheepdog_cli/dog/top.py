@@ -60,10 +60,7 @@ def report(sample: Sample, order: Order, rows: int) -> Report:
     lines = [f"{time.strftime('%H:%M:%S')}  {load_text(total) if by_node else 'No node has measured its load.'}"]
     lines += [f"* {names.node(node)} {why}" for node, why in list(missing.items())[:rows]]
     if nodes:
-        zones = {node.id.text: node.zone for node in sample.nodes}
-        groups = names.rows({node: zones.get(node) for node in by_node})
-        hosts = {title: Load(by_node[node] for node in group) for title, group in groups.items()}
-        cells = [(title, *_cells(load)) for title, load in _busiest(hosts, order, rows).items()]
+        cells = [(names.node(node), *_cells(load)) for node, load in nodes.items()]
         lines += ["", *table([("Host", *COLUMNS), *cells], "<>>>>>>>")]
     if volumes:
         cells = [(name or "(other volumes)", *_cells(load)) for name, load in volumes.items()]

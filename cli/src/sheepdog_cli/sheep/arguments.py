@@ -25,7 +25,7 @@ from sheepdog.errors import ConfigError, InvalidParameters, PluginError
 from sheepdog.model.node import VnodeMode
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.getopt import Option
-from sheepdog_cli.places import NBD_SOCKET_NAME, WORKERS_MAX, host_address, nbd_socket
+from sheepdog_cli.places import NBD_SOCKET_NAME, host_address, nbd_socket
 from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import drivers_line, help_text, installed, version_text
 from sheepdog_cli.sizes import RATE_MAX, SUFFIX_HINT, parse_decimal, parse_size
@@ -102,7 +102,6 @@ class Arguments:
         self.my_address: str | None = None
         self.zone: int | None = None
         self.plugins: dict[str, str] = {}
-        self.workers = 1
 
     def take(self, option: Option, text: str) -> None:
         """One more option, with its argument.
@@ -186,17 +185,7 @@ class Arguments:
             pid_file=self.pid_file,
             log=self.log,
             others=tuple(others) if "processes" in self.flags else (),
-            workers=self.workers,
         )
-
-    def check_workers(self) -> None:
-        """:raises Refused: the other options do not go with several workers."""
-        if self.workers == 1:
-            return
-        for flag in sorted(self.flags & {"processes", "witness"}):
-            _refuse(f"Options '--workers' and '--{flag}' can not be both specified")
-        if not hands_over(self.plugins.get("transport", "tcp")):
-            _refuse("Option '--workers' needs the transport tcp or tls")
 
     # --- flags ---
 
@@ -228,10 +217,6 @@ class Arguments:
         message = f"Invalid number of vnodes '{text}': must be an integer between 1 and 65535"
         self.vnodes = self._number(text, 1, 65535, message)
         self._check_vnodes()
-
-    def on_workers(self, text: str) -> None:
-        message = f"Invalid number of workers '{text}': must be an integer between 1 and {WORKERS_MAX}"
-        self.workers = self._number(text, 1, WORKERS_MAX, message)
 
     def on_max_dynamic_threads(self, text: str) -> None:
         message = f"Invalid number of threads '{text}': must be an integer between 1 and {U32_MAX}"
@@ -432,11 +417,6 @@ def plugin_spec(kind: str, text: str) -> str:
     if name not in names:
         name = next((known for known in names if known.lower() == name.strip().lower()), name)
     return name + colon + options
-
-
-def hands_over(transport: str) -> bool:
-    """Whether the front ends have plain sockets with this transport, which one process can pass to another."""
-    return transport.partition(":")[0] in ("tcp", "tls")
 
 
 def holds_store(directory: str) -> bool:

@@ -7,7 +7,6 @@ in force is the root logger's. Of libraries, what is meant for debugging them is
 from __future__ import annotations
 
 import faulthandler
-import fcntl
 import json
 import logging
 import os
@@ -41,9 +40,8 @@ def _thread(record: logging.LogRecord) -> tuple[str, int]:
 class ServerFormatter(logging.Formatter):
     """``Nov 21 09:14:02   INFO [main] main(311) message``."""
 
-    def __init__(self, *, color: bool = False, writer: str = "") -> None:
+    def __init__(self, *, color: bool = False) -> None:
         super().__init__()
-        self._writer = f"{writer} " if writer else ""
         self._color = color
 
     def format(self, record: logging.LogRecord) -> str:
@@ -51,7 +49,7 @@ class ServerFormatter(logging.Formatter):
         name, tid = _thread(record)
         who = f"{name} {tid}" if tid else name
         level = _SHOWN.get(record.levelno, record.levelname)
-        text = f"{when} {level:>6} [{self._writer}{who}] {record.funcName}({record.lineno}) {_message(self, record)}"
+        text = f"{when} {level:>6} [{who}] {record.funcName}({record.lineno}) {_message(self, record)}"
         if self._color:
             return f"\033[{_COLORS.get(record.levelno, '0')}m{text}\033[0m"
         return text
@@ -120,13 +118,9 @@ class RotatingFile(logging.Handler):
     their number is logged when there is space again.
     """
 
-    def __init__(self, path: str, *, room_bytes: int = ROOM_BYTES, shared: bool = False) -> None:
-        """
-        :param shared: other processes append to the file too, and any of them may rotate it.
-        :raises OSError: the file cannot be opened.
-        """
+    def __init__(self, path: str, *, room_bytes: int = ROOM_BYTES) -> None:
+        """:raises OSError: the file cannot be opened."""
         super().__init__()
-        self._shared = shared
         self._path = path
         self._room_bytes = room_bytes
         self._left_out = 0
@@ -145,8 +139,6 @@ class RotatingFile(logging.Handler):
             return
         # Trouble with the log is nothing to log, nor to stop for.
         try:
-            if self._is_rotated():
-                self._reopen()
             if not self._has_room():
                 self._left_out += 1
                 return
@@ -157,19 +149,9 @@ class RotatingFile(logging.Handler):
                 self._left_out = 0
             self._write(f"{text}\n")
             if os.fstat(self._fd).st_size >= ROTATE_BYTES:
-                self._rotate()
+                self.rotate()
         except OSError:
             self._left_out += 1
-
-    def _is_rotated(self) -> bool:
-        try:
-            return self._shared and not os.path.samestat(os.stat(self._path), os.fstat(self._fd))
-        except FileNotFoundError:
-            return True
-
-    def _reopen(self) -> None:
-        old, self._fd = self._fd, self._open()
-        os.close(old)
 
     def _has_room(self) -> bool:
         status = os.fstatvfs(self._fd)
@@ -187,22 +169,11 @@ class RotatingFile(logging.Handler):
         """
         self.acquire()
         try:
-            if self._is_rotated():
-                self._reopen()
-            self._rotate()
+            os.rename(self._path, f"{self._path}.{time.strftime('%Y-%m-%d-%H-%M')}")
+            old, self._fd = self._fd, self._open()
+            os.close(old)
         finally:
             self.release()
-
-    def _rotate(self) -> None:
-        if self._shared:  # a second rename would replace the full file by the new one
-            fcntl.lockf(self._fd, fcntl.LOCK_EX)
-        try:
-            if not self._is_rotated():
-                os.rename(self._path, f"{self._path}.{time.strftime('%Y-%m-%d-%H-%M')}")
-        finally:
-            if self._shared:
-                fcntl.lockf(self._fd, fcntl.LOCK_UN)
-        self._reopen()
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -269,7 +240,7 @@ def make_formatter(config: LogConfig, port: int, *, terminal: bool = False) -> l
         return JsonFormatter(port)
     if config.format == "default":
         return DefaultFormatter()
-    return ServerFormatter(color=terminal, writer=config.writer)
+    return ServerFormatter(color=terminal)
 
 
 def start_early(config: LogConfig, port: int) -> logging.Handler:
@@ -308,7 +279,7 @@ def start(config: LogConfig, port: int, early: logging.Handler, *, terminal: boo
         handler = SystemLog("/dev/log")
     else:
         assert config.path is not None
-        handler = RotatingFile(config.path, shared=bool(config.writer))
+        handler = RotatingFile(config.path)
     handler.setFormatter(make_formatter(config, port))
     handler.addFilter(LibraryFilter())
     root = logging.getLogger()

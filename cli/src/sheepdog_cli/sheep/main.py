@@ -46,7 +46,6 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
             else:
                 arguments.take(option, text)
         arguments.check_directory()
-        arguments.check_workers()
     except GetoptError as error:
         sys.stderr.write(f"{error}\n")
         hint = "" if error.option is None else ARGUMENT_HELP.get(error.option.name, "")
@@ -92,7 +91,7 @@ def main() -> None:
     except BadUsage:
         sys.stdout.flush()
         sys.exit(1)
-    if config.others or config.workers > 1:
+    if config.others:
         from sheepdog_cli.sheep.processes import start
     else:
         gc.disable()  # imports make almost no garbage; keep_started() turns the collector on before the sheep serves

@@ -62,7 +62,6 @@ EXTENSIONS = (
         repeats=True,
     ),
     Option("", "processes", "", "run one sheep process per PATH, on consecutive ports from PORT"),
-    Option("", "workers", "NUMBER", "run this many sheep processes that share PATH, on consecutive ports from PORT"),
     Option("", "witness", "", "as --gateway, for the third Raft voter of a cluster with two storage hosts"),
     Option("", "recovery-delay", "SECONDS", "grace period before the data of a node that left is rebuilt (default 0)"),
     Option(

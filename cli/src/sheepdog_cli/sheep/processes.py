@@ -1,8 +1,8 @@
 """Several sheep by one command: a process for each, and this one, which looks after them.
 
-It starts them, spreads the clients over them (``balancer``), passes signals on, and ends when all have ended. A sheep
-that dies, or cannot start because its disk is missing, is started again, later each time, and the others serve. One
-that ends in order stays away, as it would without company: the cluster was shut down, its disk failed.
+It starts them, passes SIGTERM and SIGHUP on, and ends when all have ended. A sheep that dies, or cannot start because
+its disk is missing, is started again, later each time, and the others serve. One that ends in order stays away, as it
+would without company: the cluster was shut down, its disk failed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import logging
 import os
 import select
 import signal
-import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -22,11 +21,7 @@ from dataclasses import replace
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.errors import ConfigError
 from sheepdog_cli.sheep import log as sheep_log
-from sheepdog_cli.sheep import workers
-from sheepdog_cli.sheep.arguments import hands_over
-from sheepdog_cli.sheep.balancer import Balancer
 from sheepdog_cli.sheep.siblings import siblings
-from sheepdog_cli.sheep.start import LOG_NAME as SHEEP_LOG_NAME
 from sheepdog_cli.sheep.start import (
     PidFile,
     Starter,
@@ -51,21 +46,14 @@ PASSED_ON = (signal.SIGTERM, signal.SIGHUP)
 
 
 def start(config: SheepConfig, *, foreground: bool) -> int:
-    """As ``sheep_start.start``, for a configuration with ``others`` or ``workers``."""
-    if config.workers > 1:
-        config = _with_one_log(config)
+    """As ``sheep_start.start``, for a configuration with ``others``."""
     early = sheep_log.start_early(config.log, config.port)
     try:
         family = siblings(config)
-        if config.workers > 1:
-            workers.prepare(config)
-            if _prepared(family[0]) is None:  # all depend on its base directory
-                return 1
-            workers.record_count(config)
-    except (ValueError, ConfigError) as error:
+    except ValueError as error:
         logger.error("%s", error)
         return 1
-    if config.log.destination == "default" and config.workers == 1:
+    if config.log.destination == "default":
         place = _log_directory(config, family)
         if place is None:
             return 1
@@ -74,13 +62,6 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
         return Family(config, family, early, None).run()
     # The exit code does not show that only some of the processes have started, so scripts get the messages too.
     return daemonise(config, lambda writer: Family(config, family, early, writer).run(), verbose=True)
-
-
-def _with_one_log(config: SheepConfig) -> SheepConfig:
-    log = replace(config.log, writer="supervisor")
-    if log.destination == "default" and log.path is None:
-        log = replace(log, path=os.path.join(os.path.realpath(config.base), SHEEP_LOG_NAME))
-    return replace(config, log=log)
 
 
 def _log_directory(config: SheepConfig, family: list[SheepConfig]) -> str | None:
@@ -152,7 +133,6 @@ class Family:
         self._stopping = False
         self._told = False
         self._wakeup = -1
-        self._balancer = Balancer(time.monotonic)
 
     def run(self) -> int:
         """The exit code, when all have ended."""
@@ -175,7 +155,6 @@ class Family:
                         if self._starter is not None:
                             self._starter.ready(())
         finally:
-            self._balancer.close()
             self._manager.close()
             pid_file.remove()
         return max(member.code for member in self._members)
@@ -210,36 +189,29 @@ class Family:
         reader, writer = os.pipe()
         sys.stdout.flush()
         sys.stderr.flush()
-        parent, link = os.getpid(), None
-        if hands_over(member.config.transport):
-            link = self._balancer.add(with_host=not member.since_s).detach()
+        parent = os.getpid()
         pid = os.fork()
         if not pid:
-            end_with(lambda: self._become(member, writer, link, parent))
+            end_with(lambda: self._become(member, writer, parent))
         os.close(writer)
-        if link is not None:
-            os.close(link)
         member.pid, member.reader, member.since_s, member.due_s = pid, reader, time.monotonic(), None
 
-    def _become(self, member: Member, writer: int, link: int | None, parent: int) -> int:
+    def _become(self, member: Member, writer: int, parent: int) -> int:
         """In the new process: nothing of the old one is left but its terminal."""
         signal.set_wakeup_fd(-1)
         for number in (*PASSED_ON, signal.SIGCHLD):
             signal.signal(number, signal.SIG_DFL)
-        # The objects of the closed descriptors stay referenced until the process ends, and so close nothing again.
-        kept = sorted({2, writer, writer if link is None else link})
-        for below, above in zip(kept, [*kept[1:], FILES_MAX], strict=True):
-            os.closerange(below + 1, above)
-        logging.getLogger().handlers[:] = []
-        early = sheep_log.start_early(member.config.log, member.config.port)
+        os.closerange(3, writer)
+        os.closerange(writer + 1, FILES_MAX)
+        logging.getLogger().handlers[:] = [self._early]
         self._log_file = None
         control = ctypes.CDLL(None).prctl
         control(PR_SET_PDEATHSIG, signal.SIGTERM)  # none is left when this command was killed
         control(PR_SET_NAME, f"sheep:{member.config.port}".encode())  # for top
         if os.getppid() != parent:
             return 1
-        config = _prepared(replace(member.config, link=link))
-        return 1 if config is None else run(config, early, writer, terminal=self._writer is None)
+        config = _prepared(member.config)
+        return 1 if config is None else run(config, self._early, writer, terminal=self._writer is None)
 
     # ---- looking after them
 
@@ -248,10 +220,7 @@ class Family:
         due = [member.due_s for member in self._members if member.due_s is not None]
         timeout = max(0.0, min(due) - time.monotonic()) if due else None
         readers = {member.reader: member for member in self._members if member.reader >= 0}
-        waited: list[int | socket.socket] = [self._wakeup, *readers, *self._balancer.readers()]
-        readable = select.select(waited, self._balancer.writers(), [], timeout)[0]
-        self._balancer.serve(readable)
-        for found in (one for one in readable if isinstance(one, int)):
+        for found in select.select([self._wakeup, *readers], [], [], timeout)[0]:
             if found in readers:
                 self._hear(readers[found])
             else:
@@ -276,8 +245,7 @@ class Family:
     def _signalled(self, numbers: bytes) -> None:
         if signal.SIGHUP in numbers:
             rotate(self._log_file)
-            if not self._config.log.writer:  # else the sheep follow to the new file by themselves
-                self._pass_on(signal.SIGHUP)
+            self._pass_on(signal.SIGHUP)
         if signal.SIGTERM in numbers:
             self._stop()
         for member in self._members:

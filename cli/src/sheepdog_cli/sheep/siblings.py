@@ -1,26 +1,23 @@
-"""What differs between the sheep of one command (``--processes``, ``--workers``): directories and ports.
+"""What differs between the sheep of one command (``sheep --processes``): each has a PATH and a port of its own.
 
 All are members of the cluster like any others, in one failure zone, which the address of their host decides. Guests
-connect to one address: the supervisor spreads those of NBD (``balancer``), and the kernel those of other TCP ports.
+connect to one address: front ends listen together, and the kernel deals connections out among them.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 from sheepdog.daemon.config import FrontEndConfig, SheepConfig
 from sheepdog.toolkit.options import names_socket, split_options
-from sheepdog_cli.places import worker_base, worker_disk
-from sheepdog_cli.sheep.arguments import hands_over
 
 PORT_MAX = 0xFFFF
 LOG_NAME = "sheep.{}.log"  # where the logs of all have one directory
 
 _LAST_PORT = re.compile(r"\d+$")
-_RAFT_ADDRESS = re.compile(r",\s*(?:self|listen)\s*=[^,]*", re.IGNORECASE)
 _NVME_PORT = re.compile(r"((?:advertise=)?(?:[^:=]*|\[.*\]):)?([1-9]\d*)")
 
 
@@ -29,13 +26,13 @@ def siblings(config: SheepConfig) -> list[SheepConfig]:
 
     :raises ValueError: there are not so many ports.
     """
-    places = _places(config)
-    last = config.port + len(places) - 1
+    last = config.port + len(config.others)
     if last > PORT_MAX:
         raise ValueError(
-            f"{len(places)} sheep need the ports {config.port} to {last}, but the highest port is {PORT_MAX}"
+            f"{len(config.others) + 1} sheep need the ports {config.port} to {last}, but the highest port is {PORT_MAX}"
         )
     common = replace(config, others=(), pid_file=None, shares_ports=True)
+    places = [(config.base, *config.disks), *(path.split(",") for path in config.others)]
     made = []
     for number, (base, *disks) in enumerate(places):
         one = replace(common, base=os.path.abspath(base), disks=tuple(map(os.path.abspath, disks)))
@@ -43,39 +40,25 @@ def siblings(config: SheepConfig) -> list[SheepConfig]:
     return made
 
 
-def _places(config: SheepConfig) -> list[Sequence[str]]:
-    """The base directory and the disks of each."""
-    if config.workers == 1:
-        return [(config.base, *config.disks), *(path.split(",") for path in config.others)]
-    return [
-        (worker_base(config.base, number), *(worker_disk(disk, number) for disk in config.disks if disk))
-        for number in range(config.workers)
-    ]
-
-
 def _sibling(config: SheepConfig, number: int) -> SheepConfig:
     port = config.port + number
     log, journal, io_address, cluster = config.log, config.journal, config.io_address, config.cluster
-    if config.workers > 1:
-        scrub = replace(config.scrub, rate_bytes=config.scrub.rate_bytes // config.workers)  # they read the same disks
-        log, config = replace(log, writer=str(port)), replace(config, worker=number, scrub=scrub)
-    elif log.path is not None:
+    if log.path is not None:
         log = replace(log, path=f"{log.path.rpartition('/')[0]}/{LOG_NAME.format(port)}")
     if journal is not None and journal.directory is not None:
         journal = replace(journal, directory=f"{journal.directory}/{port}")
     if io_address is not None:
         io_address = replace(io_address, port=io_address.port + number)
-    if number and cluster.startswith("raft:"):  # only the first has the host's Raft port, and can be its voter
-        cluster = f"{_RAFT_ADDRESS.sub('', cluster)},self=none"
-    spreads = hands_over(config.transport)
+    if number and cluster.startswith("raft:") and ",self=" not in cluster:
+        cluster += ",self=none"  # one of them can be the host's voter
     return replace(
         config, port=port, log=log, journal=journal, io_address=io_address, cluster=cluster,
-        nbd_socket="" if number and not spreads else config.nbd_socket,
-        front_ends=tuple(_front_ends(config.front_ends, number, spreads=spreads)),
+        nbd_socket="" if number else config.nbd_socket,
+        front_ends=tuple(_front_ends(config.front_ends, number)),
     )  # fmt: skip
 
 
-def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int, *, spreads: bool) -> Iterator[FrontEndConfig]:
+def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator[FrontEndConfig]:
     for front_end in front_ends:
         if front_end.name == "metrics":  # of each sheep its own
             options = ",".join(_words(front_end.options))
@@ -83,11 +66,7 @@ def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int, *, spreads:
         elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep
             words = _words(front_end.options)
             yield replace(front_end, options=",".join(_next_nvme_port(word, number) for word in words))
-        elif (
-            (front_end.name == "nbd" and spreads)
-            or not number
-            or not (front_end.name in ("web", "rest") or names_socket(front_end.options))
-        ):
+        elif not number or not (front_end.name in ("web", "rest") or names_socket(front_end.options)):
             yield front_end
 
 

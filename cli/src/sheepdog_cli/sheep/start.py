@@ -25,7 +25,6 @@ from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.inert import inert
 from sheepdog.model.node import NodeId
 from sheepdog_cli.sheep import log as sheep_log
-from sheepdog_cli.sheep.workers import check_count
 
 logger = logging.getLogger(__name__)
 
@@ -64,8 +63,6 @@ def prepare_paths(config: SheepConfig) -> SheepConfig:
     path = parse_path(",".join((config.base, *config.disks)))
     config = replace(config, base=path.base, disks=path.disks)
     try:
-        if config.workers == 1:
-            check_count(path.base, 1)
         unused = {disk for disk, record in survey(config).disks.items() if record.out}
         create_directory(path.base)
         create_directory(f"{path.base}/{OBJECTS_NAME}")
@@ -217,7 +214,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
         log = f"log file {config.log.path}" if config.log.path is not None else "system log"
         logger.error("cannot open the %s (%s)", log, os.strerror(error.errno or 0))
         return 1
-    sheep_log.start_audit(os.path.dirname(config.base) if config.worker else config.base)
+    sheep_log.start_audit(config.base)
     starter = None
     if writer is not None:
         starter = Starter(writer)

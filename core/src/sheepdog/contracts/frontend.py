@@ -7,10 +7,9 @@ data path can be callbacks as core's own is.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from sheepdog.contracts.changed_blocks import ChangedBlocks
 from sheepdog.contracts.commands import CommandChannel
@@ -22,44 +21,10 @@ from sheepdog.contracts.outside import OutsideContext
 from sheepdog.contracts.overview import Overview
 from sheepdog.contracts.services import Services, Volumes
 from sheepdog.contracts.traces import Trace, nothing_traced
-from sheepdog.contracts.transport import Accept, Address, Channel, Listener, Receiver
 from sheepdog.errors import ConfigError
 
 if TYPE_CHECKING:  # anyio takes 50 ms to import, and most that import this module do not run a loop
     from anyio.abc import TaskStatus
-
-
-Resume: TypeAlias = Callable[[Channel, bytes], Receiver]
-"""``resume(channel, state)`` continues a connection that a node of this host has handed over."""
-
-
-class Siblings(ABC):
-    """Spreads the clients of a front end over the nodes of one host, which all run it (since API 1.3)."""
-
-    @abstractmethod
-    async def listen(self, address: Address, accept: Accept) -> Listener:
-        """As ``Transport.listen``, at an address that the nodes share. A new connection goes to one that responds.
-
-        :raises TransportError: the address cannot be bound.
-        """
-
-    @abstractmethod
-    def take_over(self, service: str, resume: Resume) -> None:
-        """``resume`` gets the connections that are handed over to this node. Call it before the front end has started.
-
-        :param service: names the front end and its settings, in the same way on all nodes.
-        """
-
-    @abstractmethod
-    def hand_over(self, channel: Channel, service: str, key: bytes, state: bytes) -> bool:
-        """Moves a connection to the node that has those with the same key, or else to the one with the fewest keys.
-
-        That may be this node. The channel is closed, and the client notices nothing.
-
-        :param channel: one from ``listen``.
-        :param state: what ``resume`` needs, with the bytes that were received and not handled.
-        :return: False if the connection cannot move now, and the caller must serve it.
-        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +52,6 @@ class FrontEndContext:
     """Gives the whole management API, as ``Management(context.commands)`` (since API 1.2)."""
     host_paths: HostPaths | None = None
     """Gives access to the volumes of hosts that are named by an NQN; always set inside a node (since API 1.2)."""
-    siblings: Siblings | None = None
-    """Set if the host runs several nodes under one supervisor (since API 1.3)."""
 
 
 class FrontEnd(ABC):

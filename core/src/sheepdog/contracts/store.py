@@ -57,8 +57,6 @@ class StoreOptions:
     :param former: an open store on the same disks. The new store owns it from now on, serves its shards, and lists them
         as ``misplaced`` until ``relocate`` has copied them. Core passes it only to the store of thin clusters.
     :param converting: the cluster has been classic until now, so only ``former`` has shards.
-    :param sharers: so many nodes use the file system of each disk. A store should report, and record as a weight, only
-        that share of the free space (since API 1.3).
     """
 
     disks: tuple[str, ...]
@@ -69,7 +67,6 @@ class StoreOptions:
     durable: bool = True
     former: ObjectStore | None = None
     converting: bool = False
-    sharers: int = 1
 
 
 class Verified(NamedTuple):

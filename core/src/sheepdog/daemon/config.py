@@ -84,7 +84,6 @@ class LogConfig:
     format: str = "server"  # server, default or json
     destination: str = "default"  # default (a file), stdout or syslog
     path: str | None = None  # of the log file, None unless destination is default
-    writer: str = ""  # if several processes share the log, what marks the lines of this one
 
 
 # The position of a level is its number in GET_LOGLEVEL and SET_LOGLEVEL. LOGGING_LEVELS are the levels of the standard
@@ -116,8 +115,6 @@ class SheepConfig:
     :param volume_keys: where the passphrases of encrypted volumes are, as ``Passphrases`` takes it; paths are absolute.
     :param dog: how dog is started, for what is scheduled; empty where there is none.
     :param others: further PATHs; each has a sheep of its own in another process.
-    :param workers: so many sheep share the file systems of these directories; this one is number ``worker``, from 0.
-    :param link: the descriptor of the link to the supervisor of several sheep, None without one.
     :param shares_ports: front ends listen where those of other sheep of this host do.
     :param resume_after_s: a waiting cluster continues after so long if the present hosts have all data; 0: never.
     :param sockets_only: ``--local-access socket``.
@@ -165,9 +162,6 @@ class SheepConfig:
     nbd_socket: str = field(default="", compare=False)
     file: str | None = field(default=None, compare=False)
     disk_classes: tuple[tuple[str, str], ...] = ()
-    workers: int = 1
-    worker: int = 0
-    link: int | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"

@@ -49,9 +49,7 @@ from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
 from sheepdog.model.stores import PACKS_STORE
 from sheepdog.toolkit.access_file import read_access
-from sheepdog.toolkit.net.siblings import SupervisorLink
 from sheepdog.toolkit.net.streams import join_address
-from sheepdog.toolkit.net.tcp import TcpTransport
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +175,6 @@ async def _run_sheep(
             ),
             work_waiting=lambda: executor.outstanding,
             run_dog=_dog(config, services.transport) if config.dog else None,
-            siblings=_siblings(config, services.transport.for_front_ends),
         )
         sheep = Sheep(me, config, parts)
         sheep.backend.failed |= found.failed
@@ -198,13 +195,6 @@ def _dog(config: SheepConfig, transport: Transport) -> Dog:
         return transport.proof.certificate if transport.proof is not None else ""
 
     return Dog(config.dog, config.bind_address or "127.0.0.1", config.port, certificate)
-
-
-def _siblings(config: SheepConfig, transport: Transport) -> SupervisorLink | None:
-    if config.link is None:
-        return None
-    assert isinstance(transport, TcpTransport), f"connections of {config.transport} cannot be handed over"
-    return SupervisorLink(socket.socket(fileno=config.link), transport)
 
 
 def _no_store(name: str) -> LocalStore:

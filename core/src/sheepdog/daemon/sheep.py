@@ -87,7 +87,6 @@ from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId
 from sheepdog.plugins import Announcer
 from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
-from sheepdog.toolkit.net.siblings import SupervisorLink
 from sheepdog.wire.extensions import ACCESS, SCRUB, START_REFUSED
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog.wire.results import Result
@@ -152,7 +151,6 @@ class SheepParts:
     identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
     access: AccessRecord = field(default_factory=AccessRecord)  # as the base directory has it
     corrupt: Sequence[ShardCorrupt] = ()  # found while the store was opened
-    siblings: SupervisorLink | None = None
 
 
 class Sheep:
@@ -219,7 +217,7 @@ class Sheep:
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.batcher, self.dispatcher,
             self.recovery, path.striped,
         )  # fmt: skip
-        self._keys = keys = VolumeKeys(parts.passphrases, parts.siblings.share if parts.siblings else None)
+        keys = VolumeKeys(parts.passphrases)
         inventory = None
         if shards is not None:
             inventory = Inventory(self.state, self.backend, shards, self.recovery.stale, parts.notes, clock, self.spawn)
@@ -356,10 +354,6 @@ class Sheep:
             **self.damage.facts(),
         }
         facts |= await self.directories.facts()
-        if self.config.workers > 1:
-            me = self.state.me.id
-            first = me.port - self.config.worker
-            facts["workers"] = [NodeId(me.address, first + number).text for number in range(self.config.workers)]
         if Detail.LOADS in details:
             facts["loads"] = pack_loads(self.measuring.loads())
         if Detail.VOLUME_LOADS in details:
@@ -376,8 +370,6 @@ class Sheep:
             # The cluster runs only when somebody else comes, which may take for ever.
             self.gateway.parked.fail(Result.WAIT_FOR_JOIN if state.formatted else Result.WAIT_FOR_FORMAT)
         self._tell_supervisor()
-        if self.parts.siblings is not None:
-            self.parts.siblings.changed()
         self.peers.forget({node.id for node in state.members} | {node.id for node in state.ring.nodes})
         if state.epoch != self._epoch_told and state.status is ClusterStatus.OK:
             self._epoch_told = state.epoch
@@ -454,8 +446,6 @@ class Sheep:
                 tasks.start_soon(self._run_membership)
                 if self.parts.disk_watch is not None:
                     tasks.start_soon(self.parts.disk_watch.run, self.control.membership.leave)
-                if (siblings := self.parts.siblings) is not None:
-                    tasks.start_soon(siblings.run, self._takes_clients, self._keys.set)
                 front = transport.for_front_ends
                 if self.config.shares_ports and (sharing := front.sharing_ports()) is not front:
                     front = sharing
@@ -464,7 +454,7 @@ class Sheep:
                 context = FrontEndContext(
                     services, self.traced_volumes, self.measuring.measure,
                     self.control.overview, self.control.front_end_orders, self.hypervolumes, self._trace, self.batcher,
-                    self._changed_blocks, self.control.channel, self.host_paths, siblings,
+                    self._changed_blocks, self.control.channel, self.host_paths,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]
@@ -472,8 +462,6 @@ class Sheep:
                     bound = await tasks.start(front_end.serve, context)
                     addresses.extend(bound)
                     ports.append((bound, front_end.permits))
-                if siblings is not None:
-                    await siblings.started()
                 for sentence in sentences(ports):
                     logger.info("%s", sentence)
                 self.parts.supervisor.started()
@@ -499,9 +487,6 @@ class Sheep:
                 await self.data_path.close()
         self.parts.announcer.stopped(self.state.me)
         return self.exit_code
-
-    def _takes_clients(self) -> bool:
-        return self.state.serving and not self.state.joining and not self._stopping.is_set()
 
     async def _run_membership(self) -> None:
         try:

@@ -15,10 +15,6 @@ _NAME = re.compile(r"(?![0-9.]+\Z|localhost(\.|\Z))\w[\w.-]*", re.ASCII | re.IGN
 _NODE = re.compile(r"(?<![\w.:])(?:[0-9.]+|\[[0-9a-f:.]+\]):[0-9]+\b")
 
 
-def _port(node: str) -> int:
-    return int(node.rpartition(":")[2])
-
-
 class HostNames:
     """A host is shown by its name only if no other host has that name, so that a command can take what is shown."""
 
@@ -51,25 +47,6 @@ class HostNames:
         if host not in self._names:
             return node
         return self._names[host] if port == USUAL_PORT and self._nodes_on[host] == 1 else f"{self._names[host]}:{port}"
-
-    def rows(self, nodes: Mapping[str, object]) -> dict[str, list[str]]:
-        """The nodes by the titles of their rows in a table. The workers of a host share a row while they are alike.
-
-        :param nodes: by ``address:port``, what those in one row must have in common, such as the zone and the state.
-        """
-        runs: dict[str, list[str]] = {}
-        for node in sorted(nodes, key=_port):
-            before = f"{node.rpartition(':')[0]}:{_port(node) - 1}"
-            runs[node] = runs[before] if before in runs and nodes[before] == nodes[node] else []
-            runs[node].append(node)
-        return {self._title(runs[node]): runs[node] for node in nodes if runs[node][0] == node}
-
-    def _title(self, nodes: list[str]) -> str:
-        first = self.node(nodes[0])
-        if len(nodes) == 1:
-            return first
-        whole = len(nodes) == self._nodes_on[host_of(nodes[0])]
-        return first.rpartition(":")[0] if whole else f"{first}-{_port(nodes[-1])}"
 
     def zone(self, zone: int) -> str:
         """A default zone has the name or the address of its host. A zone that an operator has chosen is its number."""

@@ -73,9 +73,9 @@ async def test_proof(reset, listens, dead):
     assert expelled == ([other.id] if dead else [])
 
 
-def test_every_worker_is_watched_from_another_host():
-    """The workers of a host can die together, and then none of them tells of the others."""
-    members = [NodeId.of(f"10.0.0.{host}", 7000 + worker) for host in (1, 2, 3) for worker in range(4)]
+def test_every_node_is_watched_from_another_host():
+    """The nodes of a host can die together, and then none of them tells of the others."""
+    members = [NodeId.of(f"10.0.0.{host}", 7000 + node) for host in (1, 2, 3) for node in range(4)]
 
     assert {node for me in members for node in watched(members, me) if node.address != me.address} == set(members)
     assert watched(members[::4], members[0]) == [members[4], members[8]]

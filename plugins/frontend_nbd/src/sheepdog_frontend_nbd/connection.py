@@ -94,7 +94,6 @@ class Negotiates(Protocol):
     """Who answers what comes before the requests."""
 
     zeroes: bool
-    structured: bool
     spawn: Spawn
 
     def client_flags(self, flags: int) -> None: ...
@@ -196,7 +195,7 @@ class Connection:
         self._closing = True
         self.decoder.drop()
         if not self._inflight and not self._passing:
-            self.flush()
+            self._flush()
             self._close()
 
     def _close(self) -> None:
@@ -209,7 +208,7 @@ class Connection:
 
         :return: bytes that were received and not looked at.
         """
-        self.flush()
+        self._flush()
         self.retired = self._gone = self._closing = self._told = True
         waiting = self.decoder.waiting
         self.decoder.drop()
@@ -237,7 +236,7 @@ class Connection:
         decoder = self.decoder
         while True:
             self._passing = False
-            self.flush()
+            self._flush()
             if self._closing:
                 if not self._inflight:
                     self._close()
@@ -288,8 +287,7 @@ class Connection:
         if not self._passing and (self.decoder.blocked or self._closing):
             self._end_pass()
 
-    def flush(self) -> None:
-        """The channel has all replies so far."""
+    def _flush(self) -> None:
         out = self._out
         if out:
             self._out = []
@@ -300,7 +298,7 @@ class Connection:
         """``data`` leaves, in order."""
         self._out.append(data)
         if not self._passing:
-            self.flush()
+            self._flush()
 
     # ---- negotiation
 
@@ -466,7 +464,7 @@ class Connection:
         elif self.decoder.blocked or self._closing:
             self._end_pass()
         else:
-            self.flush()
+            self._flush()
 
     def _begin(self, length: int = 0) -> None:
         self._inflight += 1

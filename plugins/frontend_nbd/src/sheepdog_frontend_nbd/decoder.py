@@ -146,10 +146,6 @@ class Decoder:
         """Bytes received and not yet handed on."""
         return self._end - self._start
 
-    def unread(self) -> bytes:
-        """Those bytes."""
-        return bytes(self._view[self._start : self._end])
-
     def drop(self) -> None:
         """What was received is forgotten and nothing more is handed on."""
         self.blocked = True

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import logging
 import os
-from contextlib import suppress
 
 import anyio
 
-from sheepdog.api import Accept, ConfigError, Listener, Services, SheepdogError, Siblings
+from sheepdog.api import Accept, ConfigError, Listener, Services, SheepdogError
 from sheepdog_frontend_nbd.options import Options, group_id
 
 logger = logging.getLogger(__name__)
@@ -21,9 +20,9 @@ logger = logging.getLogger(__name__)
 class Listening:
     """The listener of one server."""
 
-    def __init__(self, options: Options, services: Services, accept: Accept, siblings: Siblings | None = None) -> None:
+    def __init__(self, options: Options, services: Services, accept: Accept) -> None:
         self._options = options
-        self._listen = (siblings or services.transport).listen
+        self._transport = services.transport
         self._policy = services.access
         self._accept = accept
         self._listener: Listener | None = None
@@ -78,13 +77,11 @@ class Listening:
         guarded = path is not None and (bool(group) or self._policy.sockets_only)
         try:
             if path is not None and guarded and not os.path.isdir(directory := os.path.dirname(path) or "."):
-                with suppress(FileExistsError):  # a sibling was first
-                    os.mkdir(directory)  # as in /run, which is empty after a boot
+                os.mkdir(directory)  # as in /run, which is empty after a boot
                 os.chmod(directory, 0o755)
-            self._listener = await self._listen(address, self._accept)
+            self._listener = await self._transport.listen(address, self._accept)
             if path is not None and guarded:
-                if not group or os.stat(path).st_gid != group_id(group):  # else a sibling may serve the group already
-                    os.chmod(path, 0o600)
+                os.chmod(path, 0o600)
                 if group:
                     os.chown(path, -1, group_id(group))
                     os.chmod(path, 0o660)

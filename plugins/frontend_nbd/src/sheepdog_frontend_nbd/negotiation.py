@@ -87,9 +87,6 @@ class Negotiation:
     :param opened: called when the client has opened an export.
     :param changed_blocks: without it, there are no dirty bitmaps.
     :param reconnects: shared by all connections of a server.
-    :param hand_over: is offered the connection once, as ``hand_over(key, replay)``. If it returns True, another
-        negotiation continues, which gets ``replay`` as if the client had sent it.
-    :param structured: structured replies were agreed on before that.
     """
 
     def __init__(
@@ -106,10 +103,7 @@ class Negotiation:
         opened: Callable[[], None] = lambda: None,
         changed_blocks: ChangedBlocks | None = None,
         reconnects: Reconnects | None = None,
-        hand_over: Callable[[bytes, bytes], bool] | None = None,
-        structured: bool = False,
     ) -> None:
-        self._hand_over = hand_over
         self._opened = opened
         self._connection = connection
         connection.negotiation = self
@@ -122,7 +116,7 @@ class Negotiation:
         self._tls_missing = tls_missing
         self._tls_active = tls_active
         self.zeroes = zeroes
-        self.structured = structured
+        self._structured = False
         self._contexts_of: bytes | None = None  # the export for which metadata contexts were agreed on
         self._allocation = False  # base:allocation is one of them
         self._bases: dict[int, VolumeInfo] = {}  # the dirty bitmaps among them, by context id
@@ -142,8 +136,6 @@ class Negotiation:
         if self._options > OPTIONS_MAX:
             raise ProtocolViolation("endless negotiation")
         connection = self._connection
-        if data is not None and self._moves(code, data):
-            return
         if code == Option.ABORT:
             connection.send(option_reply(code, Reply.ACK))
             connection.finish()
@@ -166,34 +158,6 @@ class Negotiation:
             except BadOption as error:
                 connection.send(option_error(code, error.reply, str(error)))
 
-    def _moves(self, code: int, data: bytes) -> bool:
-        """Whether another sheep answers this option and all that follows."""
-        if self._hand_over is None or (key := self._key(code, data)) is None:
-            return False
-        hand_over, self._hand_over = self._hand_over, None
-        option = protocol.OPTION_HEAD.pack(protocol.OPTION_MAGIC, code, len(data)) + data
-        return hand_over(key, option + self._connection.decoder.unread())
-
-    def _key(self, code: int, data: bytes) -> bytes | None:
-        """What the connections of one sheep have in common: the volume, if this option names one.
-
-        A TLS session cannot move, and begins before the client names its volume. So its address must do.
-        """
-        if code == Option.STARTTLS and self._start_tls is not None:
-            return b"@" + encode(self._connection.channel.remote.rpartition(":")[0])
-        if self._tls_missing:
-            return None
-        try:
-            if code in (Option.INFO, Option.GO):
-                data, _ = protocol.parse_info(data)
-            elif code in (Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
-                data, _ = protocol.parse_meta_context(data)
-            elif code != Option.EXPORT_NAME:
-                return None
-        except BadOption:
-            return None
-        return data.removesuffix(encode(RECONNECT)).partition(b"@")[0]
-
     def _dispatch(self, code: int, data: bytes) -> None:
         if code in (Option.INFO, Option.GO):
             name, kinds = protocol.parse_info(data)
@@ -202,7 +166,7 @@ class Negotiation:
             name, queries = protocol.parse_meta_context(data)
             if code == Option.SET_META_CONTEXT:
                 self._contexts_of = None
-                if not self.structured:
+                if not self._structured:
                     raise BadOption("meta contexts need structured replies")
             self._later(code, lambda: self._meta_context(code, name, queries))
         elif code in (Option.LIST, Option.STRUCTURED_REPLY) and data:
@@ -210,7 +174,7 @@ class Negotiation:
         elif code == Option.LIST:
             self._later(code, self._list)
         elif code == Option.STRUCTURED_REPLY:
-            self.structured = True
+            self._structured = True
             self._connection.send(option_reply(code, Reply.ACK))
         else:
             self._connection.send(option_error(code, Reply.ERR_UNSUP, "unknown option"))
@@ -262,7 +226,7 @@ class Negotiation:
     async def _serve(self, name: bytes) -> Volume:
         """Opens the export and its bitmaps, and hands them to the connection. The caller replies without an await."""
         volume, reconnects = await self._open(name)
-        has_contexts = self.structured and self._contexts_of == name
+        has_contexts = self._structured and self._contexts_of == name
         bitmaps = {}
         opened = AsyncExitStack()
         opened.push_async_callback(volume.aclose)
@@ -279,7 +243,7 @@ class Negotiation:
         connection.serve(
             volume,
             read_only=self._read_only or volume.read_only,
-            structured=self.structured,
+            structured=self._structured,
             block_status=has_contexts and self._allocation,
         )
         if reconnects:
@@ -304,14 +268,14 @@ class Negotiation:
 
     async def _export_name(self, name: bytes) -> None:
         volume = await self._serve(name)
-        flags = export_flags(read_only=volume.read_only, structured=self.structured)
+        flags = export_flags(read_only=volume.read_only, structured=self._structured)
         self._connection.send(protocol.export_name_reply(volume.info.size_bytes, flags, zeroes=self.zeroes))
         self._announce(volume.info)
 
     async def _info(self, code: int, name: bytes, kinds: list[int]) -> None:
         connection = self._connection
         info = await self._look(name) if code == Option.INFO else (await self._serve(name)).info
-        flags = export_flags(read_only=self._read_only or info.snapshot, structured=self.structured)
+        flags = export_flags(read_only=self._read_only or info.snapshot, structured=self._structured)
         replies = [protocol.export_info(code, info.size_bytes, flags), protocol.block_size_info(code)]
         if Info.NAME in kinds:
             replies.append(protocol.text_info(code, Info.NAME, encode(export_name(info))))

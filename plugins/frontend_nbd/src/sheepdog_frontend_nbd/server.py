@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any
 
 import anyio
@@ -48,7 +47,7 @@ class NbdFrontEnd(FrontEnd):
             context.services.access.certificate_files[self._options.tls.files] = None
         async with anyio.create_task_group() as group:
             server = _Server(self._options, context, group)
-            listening = Listening(self._options, context.services, server.accept, context.siblings)
+            listening = Listening(self._options, context.services, server.accept)
             try:
                 task_status.started(await listening.open())
                 await listening.follow()
@@ -81,13 +80,8 @@ class _Server:
         # Dictionaries keep the order of arrival, so everything is closed in the same order each time.
         self._clients: dict[_Client, None] = {}
         self._all_gone: anyio.Event | None = None
-        self._siblings = context.siblings
-        self._service = f"nbd {options.address}"
-        if self._siblings is not None:
-            self._siblings.take_over(self._service, self.accept)
 
-    def accept(self, channel: Channel, state: bytes = b"") -> Receiver:
-        """:param state: of a connection that a sheep of this host has handed over: two flags, and what to replay."""
+    def accept(self, channel: Channel) -> Receiver:
         full = len(self._clients) >= self._options.connections_max
         if full and len(self._handshakes) > NEGOTIATING_KEPT:
             self._handshakes.make_room()
@@ -101,47 +95,17 @@ class _Server:
         client = _Client(self, channel)
         self._handshakes.begin(channel)
         self._clients[client] = None
-        offered = self._options.tls is not None
-        if not state:
-            client.receiver = client.connection = self._connection(client, channel, offered=offered)
-            channel.write([protocol.greeting()])
-            return client
-        zeroes, structured, replay = bool(state[0]), bool(state[1]), state[2:]
-        client.receiver = client.connection = self._connection(
-            client, channel, offered=offered, zeroes=zeroes, structured=structured, moved=True
-        )
-        client.get_buffer(len(replay))[: len(replay)] = replay
-        client.buffer_updated(len(replay))
+        client.receiver = client.connection = self._connection(client, channel, offered=self._options.tls is not None)
+        channel.write([protocol.greeting()])
         return client
 
-    def _hand_over(self, client: _Client, key: bytes, replay: bytes) -> bool:
-        assert self._siblings is not None, "only a sheep with siblings hands over"
-        connection = client.connection
-        state = bytes([connection.negotiation.zeroes, connection.negotiation.structured]) + replay
-        connection.flush()
-        if not self._siblings.hand_over(client.channel, self._service, key, state):
-            return False
-        connection.finish()
-        return True
-
-    def _connection(
-        self,
-        client: _Client,
-        channel: Channel,
-        *,
-        offered: bool,
-        zeroes: bool = True,
-        structured: bool = False,
-        moved: bool = False,
-    ) -> Connection:
+    def _connection(self, client: _Client, channel: Channel, *, offered: bool, zeroes: bool = True) -> Connection:
         """A connection that negotiates.
 
         :param offered: it may be upgraded to TLS; False where that has happened, or cannot.
-        :param moved: it has been handed over, and stays here.
         """
         upgraded = not offered and self._options.tls is not None
-        connection = Connection(channel, lambda _: self.gone(client), greeted=upgraded or moved)
-        stays = upgraded or moved or self._siblings is None
+        connection = Connection(channel, lambda _: self.gone(client), greeted=upgraded)
         identity = channel.identity
         Negotiation(
             connection,
@@ -155,8 +119,6 @@ class _Server:
             opened=lambda: self._handshakes.end(client.channel),
             changed_blocks=self._changed_blocks,
             reconnects=self._reconnects,
-            hand_over=None if stays else partial(self._hand_over, client),
-            structured=structured,
         )
         return connection
 

@@ -9,7 +9,6 @@ from urllib.parse import urlencode
 from sheepdog.api import FrontEndContext, SheepdogError
 from sheepdog_frontend_web.access import Access
 from sheepdog_frontend_web.actions import ACTIONS, Action, Target, words
-from sheepdog_frontend_web.hosts import host_rows
 from sheepdog_frontend_web.http import Refused, Reply, Request, number, quoted, redirect
 from sheepdog_frontend_web.listing import SORTS, Family
 from sheepdog_frontend_web.render import Renderer
@@ -75,7 +74,6 @@ class Views:
         disks = [disk for member in state.members for disk in member.disks]
         return {
             "state": state,
-            "hosts": host_rows(state.members),
             "listing": listing,
             "page": page,
             "attachments": self._context.overview.attachments,

@@ -1,13 +1,12 @@
 """Finds a volume by its stable id, and opens NBD connections that are proven to lead to it.
 
 NBD knows exports by name only. So ``ClusterSource`` looks up the present name of the id, opens that export, and looks
-the id up again. It uses the connection only if the volume has kept its name in between. All questions go to one sheep.
-Another worker may serve the export, and learn of a rename earlier or later, so the export's vid must match too.
+the id up again. It uses the connection only if the volume has kept its name in between. All questions go to the sheep
+that also serves the export, because another sheep may learn of a rename earlier or later.
 """
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -80,9 +79,7 @@ class ClusterSource:
             place, header = self._locate(call)
             client = on_error.enter_context(closing(self._connect_nbd()))
             info = client.go(place.export)
-            later, newest = self._locate(call)
-            served = re.match("volume ([0-9a-f]+),", info.description)
-            if later != place or (served and int(served[1], 16) not in (header.vdi_id, newest.vdi_id)):
+            if self._locate(call)[0] != place:
                 raise MappingError(f"{place.shown} was renamed while it was being opened")
             self._check_kind(info)
             on_error.pop_all()

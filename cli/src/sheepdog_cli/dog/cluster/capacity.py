@@ -14,7 +14,7 @@ from sheepdog.model.host_names import HostNames
 from sheepdog.model.sizes import format_size
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.management import failing
-from sheepdog_cli.dog.names import shown_names, shown_rows
+from sheepdog_cli.dog.names import shown_names
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Session, fail
@@ -93,12 +93,10 @@ def _percent(part: float) -> str:
 
 def _print_nodes(found: Capacity, names: HostNames) -> None:
     rows = [("Node", "Zone", "Size", "Used", "Use", "Share")]
-    by_name = {node.name: node for node in found.nodes}
-    for title, group in shown_rows(names, {node.name: node.zone for node in found.nodes}).items():
-        nodes = [by_name[name] for name in group]
-        size, used = sum(node.size_bytes for node in nodes), sum(node.used_bytes for node in nodes)
-        parts = _percent(used / max(size, 1)), _percent(sum(node.share for node in nodes))
-        rows.append((title, names.zone(nodes[0].zone), format_size(size), format_size(used), *parts))
+    for node in found.nodes:
+        sizes = format_size(node.size_bytes), format_size(node.used_bytes)
+        use = _percent(node.used_bytes / max(node.size_bytes, 1))
+        rows.append((names.node(node.name), names.zone(node.zone), *sizes, use, _percent(node.share)))
     width, zones = max(len(row[0]) for row in rows), max(10, *(len(row[1]) for row in rows))
     line = "{:{width}}  {:>{zones}}  {:>8}  {:>8}  {:>5}  {:>5}\n"
     sys.stdout.writelines(line.format(*row, width=width, zones=zones) for row in rows)

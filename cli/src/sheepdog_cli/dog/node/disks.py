@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
 from typing import Annotated
 
 from typer import Argument, Option, Typer
@@ -21,7 +20,6 @@ from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
 from sheepdog_cli.dog.session import Session, fail, name_text
 from sheepdog_cli.dog.values import parse_class
-from sheepdog_cli.places import shared_disk, worker_disk
 from sheepdog_cli.sizes import format_size
 
 app = Typer(
@@ -105,27 +103,5 @@ def unplug(session: Session, disks: Disks, force: Force = False) -> None:
 
 
 def _change(session: Session, opcode: int, disks: str, variant: bytes = b"") -> None:
-    for node, paths in _of_workers(session, opcode, disks) or [(None, disks)]:
-        if session.result(opcode, node=node, body=os.fsencode(paths) + b"\0", variant=variant) != Result.SUCCESS:
-            fail("Failed to execute request, look for sheep.log for more information")
-
-
-def _of_workers(session: Session, opcode: int, disks: str) -> Sequence[tuple[Node | None, str]]:
-    """If the contacted sheep is a worker, each worker of its host with its directories on these disks."""
-    own, paths = health(session), [path.rstrip("/") for path in disks.split(",") if path]
-    if "workers" not in own or any(shared_disk(path) != path for path in paths):
-        return ()
-    session.load_nodes()
-    found: list[tuple[Node | None, str]] = []
-    for number, name in enumerate(own["workers"]):
-        node = next((node for node in session.nodes if node.id.text == name), None)
-        if node is None:
-            fail(f"The workers of a host share its disks, and {name} is down; see 'dog cluster health'")
-        if opcode == Op.MD_PLUG:
-            its = [worker_disk(path, number) for path in paths]
-        else:
-            told = health(session, node)
-            its = [path for path in (*told.get("disks", ()), *told.get("failed", ())) if shared_disk(path) in paths]
-        if its:
-            found.append((node, ",".join(its)))
-    return found
+    if session.result(opcode, body=os.fsencode(disks) + b"\0", variant=variant) != Result.SUCCESS:
+        fail("Failed to execute request, look for sheep.log for more information")

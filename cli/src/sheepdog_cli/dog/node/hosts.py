@@ -5,13 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Annotated
 
 from typer import Argument, Option, Typer
 
 from sheepdog.client.management import Client, NodeState
-from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
 from sheepdog.model.jobs import FAILED
@@ -19,12 +18,11 @@ from sheepdog.model.rates import parse_seconds
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
-from sheepdog_cli.dog.names import shown_names, shown_rows
+from sheepdog_cli.dog.names import shown_names
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
-from sheepdog_cli.places import shared_disk
 
 LOOK_S = 0.5
 EXPLAIN_S = 10.0  # between two looks at what may hold up a drain
@@ -79,50 +77,23 @@ def drain(
     """Move all data off a host or one of its disks, keeping the full redundancy."""
     cluster, address = management.cluster(session), _address(session, host)
     what = host if disk is None else f"the disk {disk} of {host}"
-    if dry_run and cancel:
-        misuse("--dry-run does not apply to --cancel")
-    with failing(f"drain {what}"):
-        parts = [(address, disk)] if disk is None else _parts_of_disk(cluster, address, disk, all_up=not cancel)
     if dry_run:
+        if cancel:
+            misuse("--dry-run does not apply to --cancel")
         with failing(f"drain {what}"):
-            plans = [cluster.plan_drain(*part) for part in parts]
-        print_plan(_together(plans), as_json=as_json)
+            print_plan(cluster.plan_drain(address, disk), as_json=as_json)
         return
     if cancel:
         with failing(f"cancel the drain of {what}"):
-            nodes = [node for part in parts for node in cluster.cancel_drain(*part)]
+            nodes = cluster.cancel_drain(address, disk)
         _print(session, nodes, lambda _: "is not draining" + ("." if disk is None else f" {disk}."), as_json=as_json)
         return
     with failing(f"drain {what}"):
-        nodes = (
-            cluster.drain_host(address)
-            if disk is None
-            else [cluster.drain_disk(at, path) for at, path in parts if path]
-        )
+        nodes = cluster.drain_host(address) if disk is None else [cluster.drain_disk(address, disk)]
     if not no_wait:
         with failing(f"follow the drain of {what}, which continues"):
             nodes = _follow(cluster, nodes, disk, quiet=as_json)
     _print(session, nodes, lambda node: _drain_text(node, disk), as_json=as_json)
-
-
-def _parts_of_disk(cluster: Client, address: str, disk: str, *, all_up: bool) -> Sequence[tuple[str, str | None]]:
-    """The node and the directory of each worker that uses the disk; the arguments themselves without workers."""
-    states, path = {node.name: node for node in cluster.node_states(address) if not node.removed}, disk.rstrip("/")
-    if len(states) < 2:
-        return [(address, disk)]
-    nodes = [node for node in cluster.capacity().nodes if node.name in states]
-    parts = [(node.name, one) for node in nodes for one in node.disks if shared_disk(one) == path]
-    if all(one == path for _, one in parts):
-        return [(address, disk)]
-    if all_up and (down := sorted(states.keys() - {node.name for node in nodes})):
-        fail(
-            f"The workers of that host share the disk, and {', '.join(down)} does not answer; see 'dog cluster health'"
-        )
-    return parts
-
-
-def _together(plans: Sequence[SpacePlan]) -> SpacePlan:
-    return replace(max(plans, key=lambda plan: plan.fill), needed_bytes=sum(plan.needed_bytes for plan in plans))
 
 
 class Obstacles:
@@ -163,9 +134,7 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
     if disk is None:
         cancelled = any(not (node.drained or node.gateway or node.removed) for node in nodes)
     else:
-        names = {node.name for node in nodes}
-        paths = [path for one in cluster.capacity().nodes if one.name in names for path in one.disks]
-        cancelled = disk.rstrip("/") in (*paths, *map(shared_disk, paths))
+        cancelled = any(one.name == nodes[0].name and disk.rstrip("/") in one.disks for one in cluster.capacity().nodes)
     if cancelled:
         fail("The drain was cancelled before it had finished; see 'dog node states'")
     for job in cluster.list_jobs(finished=True) if disk is not None else ():
@@ -226,10 +195,8 @@ def states(
     else:
         names = shown_names(session, [node.name for node in nodes])
         rows = [("Node", "Zone", "State")]
-        by_name = {node.name: node for node in nodes}
-        for title, group in shown_rows(names, {node.name: (node.zone, _states(node)) for node in nodes}).items():
-            node = by_name[group[0]]
-            name = node.name if node.removed and len(group) == 1 else title
+        for node in nodes:
+            name = node.name if node.removed else names.node(node.name)
             rows.append((name, names.zone(node.zone), ", ".join(_states(node).values())))
         width, zones = max(len(row[0]) for row in rows), max(10, *(len(row[1]) for row in rows))
         sys.stdout.writelines(f"{name:{width}}  {zone:>{zones}}  {state}\n" for name, zone, state in rows)
@@ -266,5 +233,4 @@ def _print(session: Session, nodes: Sequence[NodeState], text: Callable[[NodeSta
         print_json([asdict(node) for node in nodes])
     else:
         names = shown_names(session)
-        texts = {node.name: text(node) for node in nodes}
-        sys.stdout.writelines(f"{title} {texts[group[0]]}\n" for title, group in shown_rows(names, texts).items())
+        sys.stdout.writelines(f"{names.node(node.name)} {text(node)}\n" for node in nodes)

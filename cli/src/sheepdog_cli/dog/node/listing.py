@@ -53,12 +53,7 @@ def list_nodes(session: Session, raw: Raw = False, as_json: Json = False) -> Non
 def _print_with_names(session: Session) -> None:
     names = shown_names(session, [node.id.text for node in session.nodes])
     rows = [("Id", "Name", "Host:Port", "V-Nodes", "Zone")]
-    ids = {node.id.text: index for index, node in enumerate(session.nodes)}
-    for group in names.rows({node.id.text: node.zone for node in session.nodes}).values():
-        nodes = [session.nodes[ids[name]] for name in group]
-        numbers, address = str(ids[group[0]]), group[0]
-        if len(group) > 1:
-            numbers, address = f"{numbers}-{ids[group[-1]]}", f"{address}-{nodes[-1].id.port}"
-        vnodes = sum(node.vnodes for node in nodes)
-        rows.append((numbers, names.hostname(group[0]) or "-", address, str(vnodes), names.zone(nodes[0].zone)))
+    for index, node in enumerate(session.nodes):
+        address = node.id.text
+        rows.append((str(index), names.hostname(address) or "-", address, str(node.vnodes), names.zone(node.zone)))
     sys.stdout.writelines(f"{line}\n" for line in table(rows, "><<><"))

@@ -10,7 +10,7 @@ from typing import TypeVar
 from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import ANY
-from sheepdog_cli.places import WORKERS_MAX, store_path
+from sheepdog_cli.places import store_path
 from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import installed
 from sheepdog_cli.sheep.setup.addresses import check_free, free_port, own_addresses, take_address
@@ -64,13 +64,10 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
         raise ConfigError(
             "--processes is for a host with several disks: specify each with --disk, and omit --directory"
         )
-    workers = given.number("workers", 1, WORKERS_MAX) or 1
-    if workers > 1 and (processes or witness):
-        raise ConfigError(f"omit --workers or {'--processes' if processes else '--witness'}")
-    port = given.number("port", 1, 65536 - workers) or DEFAULT_PORT
+    port = given.number("port", 1, 65535) or DEFAULT_PORT
     zone = given.number("zone", 0, U32_MAX)
     address = _address(given, questions, towards)
-    ports = range(port, port + (len(given.disks) if processes else workers))
+    ports = range(port, port + (len(given.disks) if processes else 1))
     for number in ports:
         check_free(address, number, "choose another --port, or stop that program")
     nvme = _nvme(given, address, ports)
@@ -87,9 +84,7 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
         question = "Directories of additional disks for objects, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
     classes = _classes(given, further or [directory])
-    return Settings(
-        "", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme, classes=classes, workers=workers
-    )
+    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme, classes=classes)
 
 
 def _classes(given: Given, disks: Sequence[str]) -> tuple[str, ...]:

@@ -20,7 +20,6 @@ _HOST = (
     Option("", "disk", "DIRECTORY", "store objects on this disk instead of in the data directory; may be repeated"),
     Option("", "disk-class", "[DIR=]CLASS", "class of all disks, or of DIR (default: detected); may be repeated"),
     Option("", "processes", "", "run one sheep process per --disk, on consecutive ports from --port"),
-    Option("", "workers", "NUMBER", "use this many cores, with sheep processes that share the disks (default 1)"),
     Option("", "port", "PORT", "TCP port of the sheep (default 7000)"),
     Option("", "zone", "NUMBER", "failure zone; replicas go to different zones (default: one zone per host)"),
     Option("", "config", "FILE", "path of the configuration file to write"),

@@ -11,7 +11,6 @@ from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import SOCKET
 from sheepdog.toolkit.options import names_socket, split_options
-from sheepdog_cli.places import worker_base
 
 SECRET_NAME = "secret"
 RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
@@ -35,7 +34,6 @@ class Settings:
     :param nvme: where it serves NVMe over TCP, if it does.
     :param classes: the values of ``--disk-class``.
     :param witness: the sheep stores no objects, and votes.
-    :param workers: so many sheep share the directories.
     """
 
     cluster: str
@@ -52,14 +50,6 @@ class Settings:
     nvme: str | None = None
     classes: tuple[str, ...] = ()
     witness: bool = False
-    workers: int = 1
-
-    @property
-    def bases(self) -> tuple[str, ...]:
-        """The base directory of each sheep, in the order of their ports."""
-        if self.processes:
-            return self.directory, *self.disks
-        return tuple(worker_base(self.directory, number) for number in range(self.workers))
 
     @property
     def encrypts(self) -> bool:
@@ -96,7 +86,6 @@ class Settings:
             "resume-after": RESUME_AFTER_S,
             "recovery-delay": RECOVERY_DELAY_S,
             "processes": self.processes or None,
-            "workers": self.workers if self.workers > 1 else None,
             "directory": [self.directory, *self.disks] if self.processes else self.directory,
             "disks": None if self.processes else list(self.disks) or None,
             "disk-class": list(self.classes) or None,
@@ -138,7 +127,6 @@ def read(path: str) -> tuple[Settings, str] | None:
             sockets_only=found.get("local-access") == SOCKET,
             gateway=found.get("gateway") is True,
             witness=found.get("witness") is True,
-            workers=found["workers"] if type(found.get("workers")) is int else 1,
             classes=(named,) if isinstance(named := found.get("disk-class", ()), str) else tuple(named),
         )
     except ConfigError as error:

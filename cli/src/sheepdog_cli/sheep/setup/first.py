@@ -176,7 +176,7 @@ def token(host: Host) -> Token:
     health = sheep.health(format_address(settings.address, settings.port)) or {}
     sockets_only = settings.sockets_only or health.get("local_access") == SOCKET
     with closing(session(settings)) as made:
-        members = tuple(sheep.one_of_each_host(made)[:MEMBERS_MAX])
+        members = tuple(sheep.addresses(made)[:MEMBERS_MAX])
     return Token(driver.shared(settings.cluster, voters), members, secret, authority, sockets_only)
 
 

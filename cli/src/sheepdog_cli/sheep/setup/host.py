@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, NoReturn
 
 from sheepdog.client.connection import format_address
@@ -102,7 +101,7 @@ class Host:
                 f"{self.config}"
             )
 
-        for name in ("address", "port", "zone", "directory", "workers"):
+        for name in ("address", "port", "zone", "directory"):
             text = str(getattr(settings, name))
             if given.values.get(name, text) != text:
                 refuse(f"chose the {name} {text}", f"--{name}", "or stop the sheep and remove")
@@ -136,10 +135,7 @@ class Host:
                 self.service.start(self.config, user)
             else:
                 start_in_background(self.config)
-        for port in range(settings.port, settings.port + settings.workers):
-            address = format_address(settings.address, port)
-            if sheep.wait_for(partial(sheep.driver, address), START_S) is not None:
-                continue
+        if sheep.wait_for(lambda: sheep.driver(address), START_S) is None:
             where = f"{settings.directory}/sheep.log"
             if self.service is not None:
                 where += f" or '{self.service.words} status {self.service.name}'"
@@ -160,8 +156,6 @@ class Host:
         out = sys.stdout.write
         out(f"\nThe sheep of this host runs at {format_address(settings.address, settings.port)}.\n")
         out(f"  data           {', '.join((settings.directory, *settings.disks))}\n")
-        if settings.workers > 1:
-            out(f"  workers        {settings.workers}, on the ports up to {settings.port + settings.workers - 1}\n")
         out(f"  configuration  {self.config}\n")
         if self.service is not None:
             out(f"  service        {self.service.words} status {self.service.name}\n")

@@ -38,7 +38,7 @@ def leave(given: Given, rest: Sequence[str]) -> None:
     if found is None:
         raise ConfigError(f"this host was not set up by 'sheep init' or 'sheep join': there is no {host.config}")
     settings, _ = found
-    bases = settings.bases
+    bases = (settings.directory, *settings.disks) if settings.processes else (settings.directory,)
     _refuse_members(settings, bases)
     if "yes" not in given.flags:
         question = "Remove the configuration and the cluster's secrets from this host? (yes or no)"

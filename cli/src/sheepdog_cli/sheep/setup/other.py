@@ -56,7 +56,7 @@ def join(given: Given, rest: Sequence[str]) -> None:
     else:
         if settings.witness:
             sys.stdout.write("\nThis host is a witness. It stores no objects, and votes when there are three hosts.\n")
-        _say_next(len(sheep.one_of_each_host(made)), electorate)
+        _say_next(len(made.nodes), electorate)
 
 
 def _with_cluster(settings: Settings, spec: str, host: Host) -> Settings:

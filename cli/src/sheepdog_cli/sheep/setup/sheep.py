@@ -53,14 +53,6 @@ def addresses(session: Session) -> list[str]:
     return [format_address(node.id.host, node.id.port) for node in session.nodes]
 
 
-def one_of_each_host(session: Session) -> list[str]:
-    """As ``addresses``, with only the first of the sheep that have the same address and zone."""
-    first: dict[tuple[str, int], str] = {}
-    for node, address in zip(session.nodes, addresses(session), strict=True):
-        first.setdefault((node.id.host, node.zone), address)
-    return list(first.values())
-
-
 def wait_for(look: Callable[[], T | None], seconds: float) -> T | None:
     """The first that ``look`` finds; None if that takes longer."""
     end_s = time.monotonic() + seconds

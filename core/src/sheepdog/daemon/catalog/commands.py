@@ -226,7 +226,10 @@ class Commands:
         mark = command.mark
         had = self._keys.has(mark)
         if command.key is not None:
-            await self._keys.set_on_host(mark, command.key)
+            if command.key:
+                self._keys.give(mark, command.key)
+            else:
+                self._keys.forget(mark)
         return {"had": had}
 
     async def _rename(self, command: commands.Rename) -> Fields:

@@ -1,7 +1,7 @@
 """The keys of encrypted volumes that this sheep has, and where it gets others.
 
 A key stays in memory from the first open until the sheep stops or is told to forget it, and also serves the snapshots
-and clones that share it. It is never written to disk or sent to another host.
+and clones that share it. It is never written to disk or sent to another sheep.
 """
 
 from __future__ import annotations
@@ -31,14 +31,8 @@ COMPUTED_MAX = 2
 class VolumeKeys:
     """What a sheep can decrypt."""
 
-    def __init__(
-        self, passphrases: Passphrases | None, share: Callable[[bytes, bytes], Awaitable[None]] | None = None
-    ) -> None:
-        """
-        :param passphrases: those of ``sheep --volume-keys``.
-        :param share: has the other sheep of this host call ``set``.
-        """
-        self._share = share
+    def __init__(self, passphrases: Passphrases | None) -> None:
+        """:param passphrases: those of ``sheep --volume-keys``."""
         self._passphrases = passphrases
         # Threads of their own: the sheep's workers are for its disks, and a command may wait for a server.
         self._asking = anyio.CapacityLimiter(ASKED_MAX)
@@ -54,19 +48,6 @@ class VolumeKeys:
     def forget(self, mark: bytes) -> None:
         """The sheep has it no more. Volumes that are open stay so."""
         self._keys.pop(mark, None)
-
-    def set(self, mark: bytes, key: bytes) -> None:
-        """As ``give``, or as ``forget`` if the key is empty."""
-        if key:
-            self.give(mark, key)
-        else:
-            self.forget(mark)
-
-    async def set_on_host(self, mark: bytes, key: bytes) -> None:
-        """As ``set``, for all sheep to which the clients of this host can come."""
-        self.set(mark, key)
-        if self._share is not None:
-            await self._share(mark, key)
 
     def has(self, mark: bytes) -> bool:
         """Whether the key is in memory."""

@@ -8,7 +8,7 @@ connection is only a suspicion: a firewall can refuse connections to a living pr
 * right afterwards, nothing listens at its port.
 
 Each member keeps such a connection to the next ``WATCHED`` members, and to all members on the next host, whose
-workers can die together. Hosts that die or are cut off close nothing, and are left to the cluster driver.
+nodes can die together. Hosts that die or are cut off close nothing, and are left to the cluster driver.
 """
 
 from __future__ import annotations

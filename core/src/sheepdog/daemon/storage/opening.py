@@ -73,7 +73,6 @@ class LocalStores:
         self._node = me if by_disk else None
         self._open_plugin = open_plugin
         self._reserved_bytes = storedir.reserved_bytes
-        self._sharers = config.workers
         self._durable = not config.nosync or config.journal is not None
         thin = disk_config is not None and bool(disk_config.flags & ClusterFlag.THIN)
         self._checksum_files = files = ChecksumFiles(
@@ -164,15 +163,7 @@ class LocalStores:
         return thin or found if name in CLASSIC_STORES else found and not replacing and name != PACKS_STORE
 
     def _options(self, replacing: bool) -> StoreOptions:
-        return StoreOptions(
-            self._disks,
-            self._direct_io,
-            replacing,
-            self._node,
-            self._reserved_bytes,
-            self._durable,
-            sharers=self._sharers,
-        )
+        return StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable)
 
     def _open(self, name: str, *, replacing: bool) -> LocalStore:
         engine = self._open_plugin(name, self._options(replacing))

@@ -87,22 +87,15 @@ class Disk:
     """
 
     def __init__(
-        self,
-        path: str,
-        layout: Layout,
-        *,
-        empty: bool = False,
-        reserved_bytes: Callable[[str], int] | None = None,
-        sharers: int = 1,
+        self, path: str, layout: Layout, *, empty: bool = False, reserved_bytes: Callable[[str], int] | None = None
     ) -> None:
         """
         :param path: absolute, without trailing slashes.
         :param empty: erases the directory, as for a disk that is plugged into a running node.
-        :param reserved_bytes: as in ``StoreOptions``, and so is ``sharers``.
+        :param reserved_bytes: as in ``StoreOptions``.
         """
         self.path = path
         self._reserved_bytes = reserved_bytes
-        self._sharers = sharers
         self._layout = layout
         try:
             if not os.path.isdir(path):
@@ -187,9 +180,9 @@ class Disk:
         return weight_bytes
 
     def free_bytes(self) -> int:
-        """This node's share of what the file system says now. It may still fill all of it."""
+        """As the file system says now."""
         status = os.statvfs(self.path)
-        return status.f_frsize * status.f_bavail // self._sharers
+        return status.f_frsize * status.f_bavail
 
     def _weighed_free_bytes(self) -> int:
         return self.free_bytes() + (self._reserved_bytes(self.path) if self._reserved_bytes else 0)

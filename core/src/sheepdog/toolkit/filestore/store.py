@@ -21,7 +21,6 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TypeVar
 
 from sheepdog.contracts.incoming import Incoming
@@ -79,7 +78,7 @@ class FileStore(DirectFiles):
         self._lends_files = type(self) is FileStore and not self._direct  # a subclass may change the bytes
         self._node = options.node
         self._drained = ""
-        self._disk = partial(Disk, layout=layout, reserved_bytes=options.reserved_bytes, sharers=options.sharers)
+        self._reserved_bytes = options.reserved_bytes
         self._nowait = True  # until a file system says that it cannot
         self._punch = True
         self._serial = itertools.count(1)
@@ -98,7 +97,7 @@ class FileStore(DirectFiles):
             if any(disk.path == path for disk in disks):
                 continue
             try:
-                disks.append(self._disk(path))
+                disks.append(Disk(path, layout, reserved_bytes=self._reserved_bytes))
             except StoreError as error:
                 logger.error("%s", error)
         if not disks:
@@ -575,7 +574,7 @@ class FileStore(DirectFiles):
                 raise StoreError(f"{path} contains, or lies in, another disk")
             if os.path.exists(f"{path}/config") and os.path.exists(f"{path}/epoch"):
                 raise StoreError(f"{path} is meta-store, abort")
-            disk = self._disk(path, empty=True)
+            disk = Disk(path, self._layout, empty=True, reserved_bytes=self._reserved_bytes)
             self._say_whether_direct(disk)
             self._place_anew(self._use((*self._paths.disks, disk)))
 

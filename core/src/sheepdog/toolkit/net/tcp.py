@@ -22,7 +22,6 @@ import stat
 import struct
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import anyio
 import anyio.abc
@@ -239,18 +238,6 @@ class TcpChannel(Channel):
             self._drop()
             self._transport.abort()
 
-    @property
-    def ended(self) -> bool:
-        """It was closed or aborted, or the connection is lost."""
-        return self._ended
-
-    def idle_descriptor(self) -> int | None:
-        """The descriptor of the socket, if nothing waits here to be sent, so that another process could go on."""
-        self.flush()
-        if self._ended or self._backlog or self._transport.get_write_buffer_size():
-            return None
-        return int(self._transport.get_extra_info("socket").fileno())
-
     def is_there(self) -> bool:
         sock = self._transport.get_extra_info("socket")
         return sock is None or is_there(sock, self.abort)
@@ -316,8 +303,8 @@ class _Protocol(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # uvloop's is no subclass
         transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
         sock = transport.get_extra_info("socket")
-        local = sockaddr_text(transport.get_extra_info("sockname"), self._address)
-        remote = sockaddr_text(transport.get_extra_info("peername"), local)
+        local = _sockaddr_text(transport.get_extra_info("sockname"), self._address)
+        remote = _sockaddr_text(transport.get_extra_info("peername"), local)
         if sock is not None and sock.family != socket.AF_UNIX:
             tune_socket(sock, outgoing=self._outgoing)
         channel = self.channel = TcpChannel(transport, self._cork, local, remote)
@@ -450,7 +437,7 @@ class TcpTransport(Transport):
         loop, cork = self._loop_and_cork()
         host, port, path = split_address(address)
         sockets = [bind_unix(path)] if path is not None else await _bind_tcp(loop, host, port, self._share_ports)
-        addresses = [sockaddr_text(sock.getsockname(), address) for sock in sockets]
+        addresses = [_sockaddr_text(sock.getsockname(), address) for sock in sockets]
         servers: list[asyncio.Server] = []
         try:
             for sock, text in zip(sockets, addresses, strict=True):
@@ -463,7 +450,7 @@ class TcpTransport(Transport):
             for sock in sockets[len(servers) :]:
                 sock.close()
             raise
-        unlink = unlinker(path) if path is not None else None
+        unlink = _unlinker(path) if path is not None else None
 
         def forget() -> None:
             self._listeners.pop(listener, None)
@@ -473,15 +460,6 @@ class TcpTransport(Transport):
         listener = TcpListener(servers, addresses, forget)
         self._listeners[listener] = None
         return listener
-
-    async def adopt(self, sock: socket.socket, local: Address, accept: Accept) -> None:
-        """Serves a connection that another process has accepted at ``local``. Only under asyncio."""
-        loop, cork = self._loop_and_cork()
-        sock.setblocking(False)
-        try:
-            await loop.connect_accepted_socket(partial(_Protocol, self._channels, cork, accept, local), sock)
-        except OSError:
-            sock.close()  # the client has gone
 
     async def aclose(self) -> None:
         for listener in tuple(self._listeners):
@@ -525,7 +503,7 @@ def _connection_broke(channel: Channel, error: Exception) -> TransportError:
     return lost
 
 
-def sockaddr_text(name: object, otherwise: Address) -> Address:
+def _sockaddr_text(name: object, otherwise: Address) -> Address:
     """The address of a socket as operators write it; ``otherwise`` for the nameless end of a Unix socket."""
     if isinstance(name, tuple) and len(name) >= 2:
         return join_address(str(name[0]), int(name[1]))
@@ -537,21 +515,10 @@ def sockaddr_text(name: object, otherwise: Address) -> Address:
 
 
 async def _bind_tcp(loop: asyncio.AbstractEventLoop, host: str, port: int, share: bool) -> list[socket.socket]:
-    try:
-        found = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except OSError as error:
-        raise TransportError(f"cannot listen on {join_address(host, port)}: {error}") from error
-    return bind_tcp(host, port, share=share, found=found)
-
-
-def bind_tcp(host: str, port: int, *, share: bool = False, found: Sequence[Any] = ()) -> list[socket.socket]:
-    """Listening sockets for every address of ``host``, all on the same port when port 0 was asked for.
-
-    :param found: what ``getaddrinfo`` says; without it, this call may wait for the DNS.
-    """
+    """Bound sockets for every address of ``host``, all on the same port when port 0 was asked for."""
     sockets: list[socket.socket] = []
     try:
-        found = found or socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, kind, proto, _, name in dict.fromkeys(found):  # AF_INET and AF_INET6
             try:
                 sock = socket.socket(family, kind, proto)
@@ -627,7 +594,7 @@ def unix_socket_identity(path: str) -> tuple[int, int] | None:
     return (found.st_dev, found.st_ino) if stat.S_ISSOCK(found.st_mode) else None
 
 
-def unlinker(path: str) -> Callable[[], None]:
+def _unlinker(path: str) -> Callable[[], None]:
     """Removes the socket file that is at ``path`` now, and no other that took its place."""
     owned = unix_socket_identity(path)
 
@@ -653,7 +620,7 @@ async def _connect_stream(address: Address) -> tuple[anyio.abc.ByteStream, Addre
     except OSError as error:
         raise TransportError(f"no connection to {address}: {error}") from error
     sock = stream.extra(anyio.abc.SocketAttribute.raw_socket)
-    return stream, sockaddr_text(sock.getsockname(), address), sockaddr_text(sock.getpeername(), address)
+    return stream, _sockaddr_text(sock.getsockname(), address), _sockaddr_text(sock.getpeername(), address)
 
 
 async def _listen_streams(address: Address, *, share: bool = False) -> list[StreamListening]:
@@ -664,7 +631,7 @@ async def _listen_streams(address: Address, *, share: bool = False) -> list[Stre
             bind_unix(path).close()
             with within_reach(path) as short:
                 listener: anyio.abc.Listener[anyio.abc.SocketStream] = await anyio.create_unix_listener(short)
-            return [StreamListening(listener, address, unlinker(path))]
+            return [StreamListening(listener, address, _unlinker(path))]
         found = await anyio.create_tcp_listener(
             local_host=host or None, local_port=port, backlog=BACKLOG, reuse_port=share
         )
@@ -673,5 +640,5 @@ async def _listen_streams(address: Address, *, share: bool = False) -> list[Stre
     listening = []
     for listener in found.listeners:
         name = listener.extra(anyio.abc.SocketAttribute.raw_socket).getsockname()
-        listening.append(StreamListening(listener, sockaddr_text(name, address)))
+        listening.append(StreamListening(listener, _sockaddr_text(name, address)))
     return listening
