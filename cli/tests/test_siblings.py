@@ -95,3 +95,13 @@ def test_configuration_file(tmp_path, capsys) -> None:
         with pytest.raises(BadUsage):
             parse("--config", str(file))
         assert said in capsys.readouterr().err
+
+
+def test_one_raft_port(tmp_path) -> None:
+    """Only the first has the Raft port that ``sheep init`` writes, or another one could take it from the voter."""
+    driver = f"raft:10.0.0.1:7100,password-file={tmp_path}/secret"
+    first = f"{driver},self=none,listen=10.0.0.1:7100"
+
+    clusters = [one.cluster for one in siblings(parse("--processes", "-c", first, *PATHS))]
+
+    assert clusters == [first, f"{driver},self=none", f"{driver},self=none"]

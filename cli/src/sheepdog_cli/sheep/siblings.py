@@ -18,6 +18,7 @@ PORT_MAX = 0xFFFF
 LOG_NAME = "sheep.{}.log"  # where the logs of all have one directory
 
 _LAST_PORT = re.compile(r"\d+$")
+_RAFT_ADDRESS = re.compile(r",\s*(?:self|listen)\s*=[^,]*", re.IGNORECASE)
 _NVME_PORT = re.compile(r"((?:advertise=)?(?:[^:=]*|\[.*\]):)?([1-9]\d*)")
 
 
@@ -49,8 +50,8 @@ def _sibling(config: SheepConfig, number: int) -> SheepConfig:
         journal = replace(journal, directory=f"{journal.directory}/{port}")
     if io_address is not None:
         io_address = replace(io_address, port=io_address.port + number)
-    if number and cluster.startswith("raft:") and ",self=" not in cluster:
-        cluster += ",self=none"  # one of them can be the host's voter
+    if number and cluster.startswith("raft:"):  # only the first has the host's Raft port, and can be its voter
+        cluster = f"{_RAFT_ADDRESS.sub('', cluster)},self=none"
     return replace(
         config, port=port, log=log, journal=journal, io_address=io_address, cluster=cluster,
         nbd_socket="" if number else config.nbd_socket,
