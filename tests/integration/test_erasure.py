@@ -133,8 +133,6 @@ def test_layout(fresh_cluster, thin):
         expected = b"".join(content[at : at + unit] for at in range(index * unit, 4 * MiB, 2 * unit))
         assert strip(cluster, oid, index).content() == expected
     cluster.dog("vdi", "check", "alpha")
-    shown = cluster.dog("vdi", "info", "alpha").stdout.decode()
-    assert f"Redundancy    2:1\nStripe unit   {'4 KB' if thin else 'classic'}\n" in shown
 
 
 # ---- check

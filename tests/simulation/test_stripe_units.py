@@ -52,7 +52,7 @@ def test_inherited_and_kept():
         await restart_all(simulation, scene.random)
 
         assert units(simulation) == {12}
-        assert (await scene.api.volume_details("clone")).stripe_unit_bytes == BLOCK
+        assert simulation.nodes[0].sheep.state.vdis.get(clone.vid).unit_shift == 12
         assert await read(simulation, "clone", 3 * MiB + BLOCK, BLOCK) == b"c" * BLOCK
         assert (await simulation.client("qemu").read(inode_oid(clone.vid), 648, 3)) == bytes([3, 0x11, 12])
         await scene.check()
@@ -77,8 +77,9 @@ def test_waits_for_the_feature(setup):
         await one.create_volume("new", MiB)
         await one.create_volume("replicas", MiB, redundancy="3")
 
-        found = [(await one.volume_details(name)).stripe_unit_bytes for name in ("old", "clone", "replicas", "new")]
-        assert found == [None, None, None, BLOCK if setup == "init" else None]
+        vids = [(await one.get_volume(name)).vid for name in ("old", "clone", "replicas", "new")]
+        found = [simulation.nodes[0].sheep.state.vdis.get(vid).unit_shift for vid in vids]
+        assert found == [0, 0, 0, 12 if setup == "init" else 0]
 
     run(scenario, setup=setup)
 

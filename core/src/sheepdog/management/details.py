@@ -42,7 +42,6 @@ class DetailOperations(SnapshotOperations, JobOperations):
                 jobs=[job for job in await self.list_jobs() if job.id in answer["jobs"] or named.search(job.what)],
                 backup=_saved(answer["backup"]),
                 mirror=_saved(answer["mirror"]),
-                stripe_unit_bytes=answer.get("unit") or None,
             )
 
         return await self._with_volume(volume, describe)

@@ -285,8 +285,6 @@ class VolumeDetails:
     jobs: list[Job]
     backup: SavedState | None
     mirror: SavedState | None
-    stripe_unit_bytes: int | None = None
-    """The consecutive bytes that one shard stores; ``None`` for replicas, and for the classic stripes of 512 bytes."""
 
 
 def _stored(row: Fields) -> Fields:

@@ -45,10 +45,6 @@ def _lines(found: VolumeDetails) -> Iterator[tuple[str, str]]:
     yield "Size", f"{format_size(volume.size_bytes)} in objects of {format_size(volume.object_bytes)}"
     yield "Stored", _stored(found)
     yield "Redundancy", _redundancy(found)
-    if found.stripe_unit_bytes:
-        yield "Stripe unit", format_bytes(found.stripe_unit_bytes)
-    elif ":" in volume.redundancy:
-        yield "Stripe unit", "classic"
     yield "Objects", "not counted; see 'dog cluster health'" if found.objects is None else counts_text(found.objects)
     yield "Class", volume.disk_class or ANY
     yield "Encrypted", "yes" if volume.encrypted else "no"

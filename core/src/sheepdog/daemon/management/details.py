@@ -39,7 +39,6 @@ class Details:
         return {
             "real": space and space.real_bytes,
             "exclusive": space and space.exclusive_bytes,
-            "unit": known.unit_shift and 1 << known.unit_shift,
             "census": census.pack(),
             "parent": parent and [parent.name, parent.snap_id],
             "jobs": [intent.job_id for intent in intents if intent] + ([move_id(move.epoch)] if move else []),
