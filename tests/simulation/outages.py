@@ -21,7 +21,7 @@ from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 
 OBJECTS = 8
-SIZE = 1024
+SIZE = 8192  # reaches both data shards of 2:1
 POLICY_2_1 = 0x11
 
 
