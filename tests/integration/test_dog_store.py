@@ -7,14 +7,17 @@ import signal
 import subprocess
 
 import pytest
+from on_disk import replicas
 from recovery_scenes import fill
-from scenes import KiB, MiB, pattern, write
+from scenes import KiB, MiB, pattern, vid_of_name, write
 
+from sheepdog.model.ids import inode_oid
 from sheepdog.testing.processes.sheep import run_python
 
 pytestmark = pytest.mark.processes
 
 SIZE = 9 * MiB
+UNIT_SHIFT_AT = 650  # in an inode
 
 
 def store(*words, code=0):
@@ -121,8 +124,8 @@ def test_clone_of_another_layout(fresh_cluster, tmp_path):
     cluster.dog("vdi", "move", "disk", "-c", "2:1")
     write(cluster, "clone", 5000, pattern(2, 100))
     content[5000:5100] = pattern(2, 100)
-    assert b"unit   4 KB" in cluster.dog("vdi", "info", "disk").stdout
-    assert b"unit   classic" in cluster.dog("vdi", "info", "clone").stdout
+    inodes = [replicas(cluster, inode_oid(vid_of_name(cluster, name)))[0].content() for name in ("disk", "clone")]
+    assert [inode[UNIT_SHIFT_AT] for inode in inodes] == [12, 0]
     cluster.dog("cluster", "shutdown")
     for sheep in cluster.sheep:
         sheep.end(signal.SIGCONT)
