@@ -212,7 +212,7 @@ def test_leftovers_of_a_failed_creation(stores):
         guest = await Guest.open(simulation.nodes[0])
         for index in range(OBJECTS):
             with pytest.raises(StoreFull):
-                await guest.write(index * MiB, DATA)
+                await guest.write(index * MiB, DATA * 4)  # a whole stripe, which needs space on every node
         await simulation.kill(4)
         await trio.sleep(30)
         await simulation.restart(4)
