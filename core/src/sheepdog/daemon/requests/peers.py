@@ -65,8 +65,8 @@ class PeerLink:
     """The connection to one node."""
 
     __slots__ = (
-        "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_in_ring", "_into", "_next_id", "_output",
-        "_pending", "_pool", "_ready", "_ring", "decoder", "get_buffer", "node", "silent_since", "told",
+        "_attempt", "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_in_ring", "_into", "_next_id",
+        "_output", "_pending", "_pool", "_ready", "_ring", "decoder", "get_buffer", "node", "silent_since", "told",
         "told_at_tick",
     )  # fmt: skip
 
@@ -77,6 +77,7 @@ class PeerLink:
         self.get_buffer = self.decoder.get_buffer
         self._channel: Channel | None = None
         self._connecting = False
+        self._attempt: anyio.CancelScope | None = None  # to connect
         self._forgotten = False
         self._failed_at = -RETRY_S
         self._ring: Ring | None = None  # for which ``_in_ring`` was found out
@@ -114,11 +115,7 @@ class PeerLink:
         :param into: a large response is received there, and its body is a part of this buffer.
         :param patient: the request may take as long as the other sheep is a member.
         """
-        ring = self._pool.ring()
-        if ring is not self._ring:
-            self._ring = ring
-            self._in_ring = ring is None or any(node.id == self.node for node in ring.nodes)
-        if not self._in_ring:
+        if self._has_left():
             done(Response(Result.NETWORK_ERROR))
             return
         id_ = self._begin(message.opcode, done, patient, message.result_only)
@@ -131,7 +128,13 @@ class PeerLink:
         self._queue(id_, message.header(epoch, id_), message.data, wanted)
 
     def send(self, request: Request, done: Answer) -> None:
-        """Sends any other request. It gets its id and its version here, and the flag and length of its body."""
+        """Sends any other request. It gets its id and its version here, and the flag and length of its body.
+
+        One that names an object and an epoch is refused as in ``request``.
+        """
+        if request.oid and request.epoch and self._has_left():
+            done(Response(Result.NETWORK_ERROR))
+            return
         id_ = self._begin(request.opcode, done)
         if id_ is None:
             return
@@ -141,6 +144,13 @@ class PeerLink:
             request.flags |= FLAG_WRITE
             request.data_length = len(request.body)
         self._queue(id_, request.pack(), request.body)
+
+    def _has_left(self) -> bool:
+        ring = self._pool.ring()
+        if ring is not self._ring:
+            self._ring = ring
+            self._in_ring = ring is None or any(node.id == self.node for node in ring.nodes)
+        return not self._in_ring
 
     def _queue(self, id_: int, header: bytes, body: Buffer, wanted: Callable[[], bool] | None = None) -> None:
         if not self._ready:
@@ -182,25 +192,32 @@ class PeerLink:
             self._channel.write(output)
 
     async def _connect(self) -> None:
-        addresses = [self.node.text]
-        if self.node.io_port:
-            addresses.insert(0, NodeId(self.node.io_address, self.node.io_port).text)
         try:
-            for address in addresses:
-                try:
-                    with anyio.fail_after(CONNECT_S if address is addresses[-1] else SECOND_CONNECT_S):
-                        await self._pool.transport.connect(address, self._opened)
+            with anyio.CancelScope() as self._attempt:
+                if not self._forgotten and await self._try_addresses():
                     return
-                except (TransportError, TimeoutError) as error:
-                    if address is not addresses[-1]:
-                        logger.warning("fallback to main address of node=%s: %s", self.node.text, error)
-                    else:
-                        logger.debug("node=%s is not reachable: %s", self.node.text, error)
             self._failed_at = self._pool.clock.monotonic()
             self._connecting = False  # first: who is told of the failure may try again at once
             self._lost(Response(Result.NETWORK_ERROR))
         finally:
-            self._connecting = False
+            self._connecting, self._attempt = False, None
+
+    async def _try_addresses(self) -> bool:
+        """Whether the node has accepted a connection."""
+        addresses = [self.node.text]
+        if self.node.io_port:
+            addresses.insert(0, NodeId(self.node.io_address, self.node.io_port).text)
+        for address in addresses:
+            try:
+                with anyio.fail_after(CONNECT_S if address is addresses[-1] else SECOND_CONNECT_S):
+                    await self._pool.transport.connect(address, self._opened)
+                return True
+            except (TransportError, TimeoutError) as error:
+                if address is not addresses[-1]:
+                    logger.warning("fallback to main address of node=%s: %s", self.node.text, error)
+                else:
+                    logger.debug("node=%s is not reachable: %s", self.node.text, error)
+        return False
 
     def _opened(self, channel: Channel) -> PeerLink:
         self._channel = channel
@@ -286,8 +303,10 @@ class PeerLink:
                 done(response)
 
     def forget(self) -> None:
-        """The node is no member any more."""
+        """The node is no member any more. Requests fail now, also those that still wait for a connection."""
         self._forgotten = True
+        if self._attempt is not None:
+            self._attempt.cancel()
         self.abort()
 
     def abort(self) -> None:

@@ -1,0 +1,49 @@
+"""The connections to other nodes."""
+
+import math
+
+import anyio
+import pytest
+
+from sheepdog.daemon.requests import peers
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.model.node import NodeId
+from sheepdog.model.ring import Ring
+from sheepdog.wire.header import Request
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
+
+pytestmark = pytest.mark.anyio
+
+
+class SilentNetwork:
+    async def connect(self, address, opened):
+        await anyio.sleep_forever()
+
+
+@pytest.mark.parametrize("begun", [True, False])
+async def test_node_leaves_while_it_is_being_connected(monkeypatch, begun):
+    """Requests to a node that has left fail at once. They do not wait for the timeout of the connection."""
+    monkeypatch.setattr(peers, "CONNECT_S", math.inf)
+    results = []
+    with anyio.fail_after(30):
+        async with anyio.create_task_group() as tasks:
+            pool = peers.PeerPool(SilentNetwork(), Batcher(), SystemClock(), tasks.start_soon)
+            pool.link(NodeId.of("10.0.0.1", 7000)).send(Request(Op.GET_EPOCH), lambda one: results.append(one.result))
+            if begun:
+                await anyio.wait_all_tasks_blocked()
+            pool.forget(set())
+
+    assert results == [Result.NETWORK_ERROR]
+
+
+async def test_question_about_an_object_to_a_node_that_has_left():
+    """Work that began in an older epoch does not connect to a node that has left the ring since."""
+    spawned, results = [], []
+    pool = peers.PeerPool(SilentNetwork(), Batcher(), SystemClock(), spawned.append, ring=lambda: Ring(()))
+    link = pool.link(NodeId.of("10.0.0.1", 7000))
+
+    link.send(Request(Op.GET_HASH, epoch=2, oid=1 << 32), lambda one: results.append(one.result))
+
+    assert (results, spawned) == ([Result.NETWORK_ERROR], [])
