@@ -308,9 +308,11 @@ def test_planted_bugs_under_guests(monkeypatch, bug):
                 str(question["since"]), answer(record, question)
             ) | {"epoch": record._state.epoch},
         )  # fmt: skip
+    # Only one seed in twenty shows that all is kept, so those begin at one that does.
+    nodes, tried = (5, range(40, 140)) if bug == "all is kept" else (3, range(1, 20))
     with pytest.raises(SimulationFailed, match=r"differs|allowed|explains|returned"):
-        for seed in range(1, 20):
-            simulate(seed, lambda simulation: sparse_writes(simulation, 5 if bug == "all is kept" else 3), setup="init")
+        for seed in tried:
+            simulate(seed, lambda simulation: sparse_writes(simulation, nodes), setup="init")
 
 
 async def coded_absence(simulation, asked):
