@@ -314,6 +314,23 @@ def test_a_disk_that_damages_its_index_again_and_again_fails(disk, monkeypatch):
             readable(store)
 
 
+def test_a_failed_disk_is_no_damaged_index(disk, monkeypatch, caplog):
+    """SQLite reports a read that fails with EIO as a malformed database."""
+
+    def failing(*_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    filled(disk).close()
+    with closing(thin_store(disk)) as store, monkeypatch.context() as patch:
+        store._disks.open[0].index._reader.execute("PRAGMA shrink_memory")
+        os.truncate(disk / "packs/index.db", BLOCK)
+        patch.setattr(os, "getxattr", failing)
+        with pytest.raises(StoreDeviceError, match="Input/output error"):
+            list(store.keys())
+        assert not store.integrity.alarmed
+        assert "is damaged" not in caplog.text
+
+
 def test_a_newer_format_is_refused_and_left_alone(disk):
     """It is no damage."""
     filled(disk).close()

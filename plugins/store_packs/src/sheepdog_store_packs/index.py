@@ -114,6 +114,11 @@ class Index:
         return self.damaged(str(error) or "a length in it is absurd")
 
     def damaged(self, why: str) -> StoreDamaged:
+        """Raises the alarm, and returns the error for the caller.
+
+        :raises StoreDeviceError: the whole disk has failed, which SQLite reports as a malformed database.
+        """
+        self._disk.check()
         return self._alarm.ring(f"{self._path} is damaged: {why}", index=True)
 
     def _query(self, sql: str, *values: int) -> list[Any]:  # Any: rows as the statement selects them
@@ -142,7 +147,6 @@ class Index:
     def check_files(self) -> None:
         """SQLite would go on with a file that was deleted, and mix its cached pages with those of an older copy."""
         if signature_of(self._path) != self._signature:
-            self._disk.check()
             raise self.damaged("something else has changed or removed its files")
 
     @contextmanager
