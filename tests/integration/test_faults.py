@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -71,14 +71,14 @@ def tell(
         fault.tell(scene(cluster, load, copies=SPARE + 1))
         cluster.wait_recovered()
     cluster.wait_recovered()
-    invariants.identical(cluster)
-    load.verify()
-    witness_intact(cluster)
-    invariants.everything(cluster)
-    watch.check(explained=fault.explained)
-    allowed = {*fault.refusals, *(fault.refusals_of_strips if STRIPS else ())}
-    assert set(load.refusals()) <= allowed, f"writes were refused: {load.refusals()}"
-    load.close()
+    with closing(load):  # the next fault needs the space of these volumes, also if a check fails
+        invariants.identical(cluster)
+        load.verify()
+        witness_intact(cluster)
+        invariants.everything(cluster)
+        watch.check(explained=fault.explained)
+        allowed = {*fault.refusals, *(fault.refusals_of_strips if STRIPS else ())}
+        assert set(load.refusals()) <= allowed, f"writes were refused: {load.refusals()}"
 
 
 def _need(lacking: str | None) -> None:
