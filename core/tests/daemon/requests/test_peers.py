@@ -1,6 +1,7 @@
 """The connections to other nodes."""
 
 import math
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -36,6 +37,31 @@ async def test_node_leaves_while_it_is_being_connected(monkeypatch, begun):
             pool.forget(set())
 
     assert results == [Result.NETWORK_ERROR]
+
+
+class BriefNetwork:
+    """Its connections end before ``connect`` returns."""
+
+    def __init__(self):
+        self.closed, self.may_return = anyio.Event(), anyio.Event()
+
+    async def connect(self, address, opened):
+        opened(Mock()).closed(None)
+        self.closed.set()
+        await self.may_return.wait()
+
+
+async def test_connection_that_ends_at_once():
+    """A request that comes before the attempt has ended fails with it. Nothing else would send it, or time it out."""
+    network, results = BriefNetwork(), []
+    async with anyio.create_task_group() as tasks:
+        link = peers.PeerPool(network, Batcher(), SystemClock(), tasks.start_soon).link(NodeId.of("10.0.0.1", 7000))
+        link.send(Request(Op.GET_EPOCH), lambda one: results.append(one.result))
+        await network.closed.wait()
+        link.send(Request(Op.GET_EPOCH), lambda one: results.append(one.result))
+        network.may_return.set()
+
+    assert results == [Result.NETWORK_ERROR] * 2
 
 
 async def test_question_about_an_object_to_a_node_that_has_left():

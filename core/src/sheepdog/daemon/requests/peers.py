@@ -194,7 +194,7 @@ class PeerLink:
     async def _connect(self) -> None:
         try:
             with anyio.CancelScope() as self._attempt:
-                if not self._forgotten and await self._try_addresses():
+                if not self._forgotten and await self._try_addresses() and self._channel is not None:
                     return
             self._failed_at = self._pool.clock.monotonic()
             self._connecting = False  # first: who is told of the failure may try again at once
