@@ -111,6 +111,15 @@ class VdiState:
         return CopyPolicy(self.copies, self.copy_policy, self.unit_shift)
 
     @property
+    def coded_since(self) -> int:
+        """The first epoch whose shards have the present code and stripe unit; 0 if all have.
+
+        A move stages its shards in the epoch before its switch. An older shard, which a node has kept while it was
+        away, has the same key.
+        """
+        return max(self.revision - 1, 0)
+
+    @property
     def lock_owners(self) -> list[NodeId]:
         """The nodes that have the lock, alone or shared."""
         return [self.owner] if self.owner is not None else [one.node for one in self.participants]

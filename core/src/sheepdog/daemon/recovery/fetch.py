@@ -284,12 +284,9 @@ class Finder(Asker):
         return found
 
     def _coded_since(self, oid: int, placement: Placement) -> int:
-        """The first epoch whose shards fit the present ones. A move has staged them in the epoch before its switch.
-
-        An older shard, which a node has kept while it was away, has the same key but may have another code or unit.
-        """
+        """The first epoch whose shards fit the present ones."""
         known = None if placement.identical else self._state.vdis.get(vid_of(oid))
-        return max(known.revision - 1, 1) if known is not None else 1
+        return max(known.coded_since, 1) if known is not None else 1
 
     async def _moved_here(self, node: NodeId, version: int, since: int) -> bool:
         """What ``node`` set aside was valid in epoch ``since``, though it does not count among the holders of then.

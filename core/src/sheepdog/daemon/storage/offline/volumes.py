@@ -193,8 +193,7 @@ class Gathered:
         """Fills these blocks from the newest shards that are intact there."""
         epochs = {at: ranked[0][0] for at in range(scheme.shards) if (ranked := self._ranked(ShardKey(oid, at)))}
         if (known := self._state(vid_of(oid))) is not None and known.revision:
-            # A shard from before the move may have another code or stripe unit.
-            epochs = {at: epoch for at, epoch in epochs.items() if epoch >= known.revision - 1}
+            epochs = {at: epoch for at, epoch in epochs.items() if epoch >= known.coded_since}
         usable = sorted(epochs, key=lambda at: -epochs[at])
         begin, length, need = offset + (first << 12), (end - first) << 12, scheme.shards_to_read
         while len(usable) >= need and (plan := scheme.plan_read(begin, length, sorted(usable[:need]))) is not None:
