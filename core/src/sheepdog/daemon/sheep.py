@@ -94,6 +94,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 DRAIN_S = 10.0  # requests in flight get this long to end when the sheep stops
+COMMANDS_S = 0.25  # and commands, if it serves no objects meanwhile
 REST_S = 30.0  # without requests
 AWAITED_MAX = 3  # so many missing sheep are named to the supervisor
 
@@ -473,10 +474,8 @@ class Sheep:
                 await self._stopping.wait()
                 for listener in listeners:
                     await listener.aclose()
+                await self._drain()
                 with anyio.move_on_after(DRAIN_S):
-                    # What waits to be tried again will not be: its client resends it to another sheep.
-                    while self.stats.gateway.active > len(self.gateway.parked) or self.dispatcher.tasks_active:
-                        await anyio.sleep(0.01)
                     await self.control.membership.known.save()
                     await self.control.settings.settle()
                 await self.directories.generations.finish()
@@ -487,6 +486,22 @@ class Sheep:
                 await self.data_path.close()
         self.parts.announcer.stopped(self.state.me)
         return self.exit_code
+
+    async def _drain(self) -> None:
+        """Gives the requests and commands in flight their time to end.
+
+        A command may need this node's objects. If the node serves none, the command would never end, and the guests of
+        all hosts wait until the node has left. The other members complete or roll back what it has begun.
+        """
+        began = anyio.current_time()
+        with anyio.move_on_after(DRAIN_S):
+            while True:
+                serves = self.state.status is not ClusterStatus.KILLED and not self.backend.has_lost_all_disks
+                commands = self.dispatcher.tasks_active and (serves or anyio.current_time() - began < COMMANDS_S)
+                # A request that waits for a retry gets none: its client resends it to another sheep.
+                if not commands and self.stats.gateway.active <= len(self.gateway.parked):
+                    return
+                await anyio.sleep(0.01)
 
     async def _run_membership(self) -> None:
         try:

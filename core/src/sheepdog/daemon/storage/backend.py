@@ -83,6 +83,7 @@ class LocalBackend:
         self.store_name = store_name
         self._paths: list[str] = [] if store is None else list(store.weights())
         self.failed: dict[str, str] = {}  # disks that were taken out since the start, and why
+        self.has_lost_all_disks = False
         self.shards = shards
         self.recovery = recovery
         self.identity = identity
@@ -223,6 +224,7 @@ class LocalBackend:
                 return True
         # The exit code 1 makes a service manager start the sheep again, which then checks what is mounted.
         again = isinstance(error, DiskReplaced) or self.identity.may_return(path or "")
+        self.has_lost_all_disks = True
         self._lifecycle.stop(1 if again else 0, "no disks available, going down")
         return False
 
