@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.daemon.recovery.recovery import ROOM_RETRY_S
 from sheepdog.errors import SheepdogError
 from sheepdog.management.records import ById
 from sheepdog.model.ids import is_data
@@ -66,6 +67,7 @@ class Operator:
         self.outcomes = {}  # of failed writes
         self.removed, self.planned = set(), set()
         self.exposed = self.excused = False
+        self.full_until = 0.0
         self.counts, self.log, self.numbers = Counter(), [], itertools.count(1)
 
     async def run(self, steps):
@@ -202,6 +204,7 @@ class Operator:
             places = places or self.random.sample(PLACES, self.random.randint(1, 4))
             data = {place: next(self.numbers).to_bytes(4, "big") * (BLOCK // 4) for place in places}
             self.note(f"write {image.name} at {[place // BLOCK for place in places]}")
+            full = FULL in self.stores.fill.values() or trio.current_time() < self.full_until
             failed = {
                 place: why for place, why in (await self.request(self.gateway, image, places, data)).items() if why
             }
@@ -210,9 +213,7 @@ class Operator:
             self.counts["write", "refused" if failed else "accepted"] += 1
             if failed:
                 self.log[-1] += f": {failed}"
-                if FULL not in self.stores.fill.values() or any(
-                    why.result != Result.NO_SPACE for why in failed.values()
-                ):
+                if not full or any(why.result != Result.NO_SPACE for why in failed.values()):
                     raise Finding(f"a write has failed: {failed}")
                 for node in [self.gateway, *(node for node in self.hosts(running=True) if node.sheep.state.serving)]:
                     await self.check_image(image, node, failed)
@@ -406,6 +407,7 @@ class Operator:
     async def make_room(self):
         if self.stores.fill:
             self.note("make_room")
+            self.full_until = trio.current_time() + 2 * ROOM_RETRY_S  # a node learns of it at its next attempt
             self.stores.fill.clear()
 
     async def lose_shards(self):
