@@ -94,7 +94,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 DRAIN_S = 10.0  # requests in flight get this long to end when the sheep stops
-COMMANDS_S = 0.25  # and commands, if it serves no objects meanwhile
+COMMANDS_S = 0.1  # and commands, if it serves no objects meanwhile
 REST_S = 30.0  # without requests
 AWAITED_MAX = 3  # so many missing sheep are named to the supervisor
 
