@@ -180,6 +180,8 @@ def _count_steps(fault, wanted, only, paused):
 
         def call(self, first, *rest, **named):
             thread = threading.current_thread()
+            if thread in requests:  # a request inside another one, for which a pause would wait for ever
+                return method(self, first, *rest, **named)
             if thread.name not in ("job", "visit"):
                 what = f"{name} {first:#x} " if isinstance(first, int) else f"{name} {first}"
                 with gate:

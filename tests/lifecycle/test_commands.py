@@ -452,3 +452,15 @@ def test_a_partly_cleared_snapshot_of_a_mirror(operators):
     dog(*mirror)
 
     assert other.values("a", other.tags("a")[-1]) == [1, 2]
+
+
+def test_launcher_pauses_at_each_step(launcher, sites):
+    """The request that asks what kind of daemon answers is made inside another one, and is no step."""
+    for step in range(100):
+        command = launcher.start(sites[0].address, ["vdi", "attachments"], fault="hold", step=step)
+        assert command.wait()
+        paused = command.ended is None
+        assert command.finish().code == 0
+        if not paused:
+            break
+    assert 0 < step < 99
