@@ -2,6 +2,7 @@
 
 import os
 import socket
+import struct
 from unittest.mock import Mock
 
 import anyio
@@ -53,16 +54,45 @@ class TestTcp(TransportKit):
 
         assert sorted(made) == [(False, 1, 0), (True, 1, 10_000)]
 
-    def test_no_pacing_within_a_host(self):
-        """Between hosts the administrator's choice of congestion control stays."""
+    @pytest.mark.parametrize(
+        ("default", "round_trip_us", "allowed", "chosen"),
+        [
+            (b"bbr", 100, (b"cubic", b"reno"), [b"cubic"]),
+            (b"bbr", 100, (b"reno",), [b"reno"]),
+            (b"bbr", 100, (), []),
+            (b"bbr", 30_000, (b"cubic", b"reno"), []),
+            (b"dctcp", 100, (b"cubic", b"reno"), []),
+        ],
+    )
+    def test_no_bbr_within_a_site(self, default, round_trip_us, allowed, chosen):
+        """Any other choice of congestion control stays, and so does BBR on a long path."""
+        answers = {socket.TCP_CONGESTION: default.ljust(16, b"\0"), socket.TCP_INFO: struct.pack("68xI", round_trip_us)}
+        made = []
 
-        def options(peer):
-            sock = Mock(getsockname=lambda: ("10.0.0.1", 1), getpeername=lambda: (peer, 2))
-            tune_socket(sock, outgoing=False)
-            return {call.args[:2]: call.args[2] for call in sock.setsockopt.call_args_list}
+        def setsockopt(level, option, value):
+            if (level, option) == (socket.IPPROTO_TCP, socket.TCP_CONGESTION):
+                if value not in allowed:
+                    raise PermissionError
+                made.append(value)
 
-        assert options("10.0.0.1")[socket.IPPROTO_TCP, socket.TCP_CONGESTION] == b"reno"
-        assert (socket.IPPROTO_TCP, socket.TCP_CONGESTION) not in options("10.0.0.2")
+        tune_socket(Mock(getsockopt=lambda _, option, __: answers[option], setsockopt=setsockopt), outgoing=False)
+
+        assert made == chosen
+
+    def test_a_real_connection_leaves_bbr(self):
+        """The kernel knows the round trip from the handshake, at both ends."""
+        with (
+            socket.create_server(("127.0.0.1", 0)) as listener,
+            socket.create_connection(listener.getsockname()) as out,
+            listener.accept()[0] as accepted,
+        ):
+            for sock in (out, accepted):
+                try:
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+                except OSError:
+                    pytest.skip("no BBR here")
+                tune_socket(sock, outgoing=sock is out)
+                assert not sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
 
     async def test_v6(self, transport):
         """IPv6 addresses are written with brackets, both ways."""

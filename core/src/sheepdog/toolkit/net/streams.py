@@ -35,10 +35,14 @@ KEEPALIVE = {socket.TCP_KEEPIDLE: 15, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCN
 UNACKED_S = 10  # the other host has not even confirmed that packets arrived; that of a stopped process does
 HEARD_MS = 3000  # the host of a connection that was silent for a second confirms it every second, once it was asked
 ACCEPT_RETRY_S = 0.1  # after a failed accept, usually for lack of file descriptors
+NEARBY_US = 2000  # the longest round trip within a site
 
 
 _HEARD = Struct("=II")  # in Linux's tcp_info: milliseconds since the last data and the last confirmation came
 _HEARD_AT = 52
+_ROUND_TRIP = Struct("=I")  # also there: the smoothed round trip in microseconds, at first that of the handshake
+_ROUND_TRIP_AT = 68
+_NAME_BYTES = 16  # of a congestion control algorithm
 _TCP_CLOSE = 7  # the state, in its first byte
 
 
@@ -90,9 +94,23 @@ def tune_socket(sock: Socket, *, outgoing: bool) -> None:
     if outgoing:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_S * 1000)
     with suppress(OSError):  # it has ended already, or the choice is not ours
-        if sock.getsockname()[0] == sock.getpeername()[0]:
-            # Within one host there is no network to spare, and BBR would spread packets over time with timers.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        _avoid_bbr_nearby(sock)
+
+
+def _avoid_bbr_nearby(sock: Socket) -> None:
+    """Replaces BBR if the peer is on this host or site.
+
+    BBR is made for long paths and steady streams. It paces bursts by the rate of the small messages before them, and
+    nearly stops for 200 ms when it measures the round trip. Guests feel both as pauses.
+    """
+    if not sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES).startswith(b"bbr"):
+        return
+    state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ROUND_TRIP_AT + _ROUND_TRIP.size)
+    if _ROUND_TRIP.unpack_from(state, _ROUND_TRIP_AT)[0] <= NEARBY_US:
+        try:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        except OSError:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")  # always built in, and allowed
 
 
 def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
