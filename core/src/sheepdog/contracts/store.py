@@ -297,6 +297,13 @@ class ObjectStore(ABC):
         For a removed key, it makes the removal durable.
         """
 
+    def write_out(self, keys: Sequence[ShardKey], hurried: Callable[[], bool]) -> None:
+        """A hint that a ``sync`` of these shards will follow in the background (since API 1.3).
+
+        A store whose flush would fill the disk's queue sends their changes gradually now, until ``hurried()``. It
+        leaves any error to ``sync``.
+        """
+
     @abstractmethod
     def usage(self) -> Usage:
         """Measures the usage of all disks together. May be slow, so it is not called on the event loop."""

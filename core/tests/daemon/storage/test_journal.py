@@ -336,6 +336,37 @@ def test_disk_fails_while_a_half_is_emptied(tmp_path):
     machine.journal.finish()
 
 
+def test_a_checkpoint_writes_out_before_it_flushes(tmp_path, monkeypatch):
+    """The store may take its time until the other file is half full, and no write waits for it meanwhile."""
+    machine = Machine(tmp_path, size=MiB)
+    put(machine.store, KEY, bytes(50_000), durable=True)
+    calls, began, go_on = [], threading.Event(), threading.Event()
+
+    def write_out(keys, hurried):
+        calls.append((list(keys), hurried))
+        began.set()
+        assert go_on.wait(30)
+
+    def write_until(condition):
+        for _ in range(12):
+            machine.store.write(KEY, b"x" * 50_000, offset_bytes=0, durable=True)
+            if condition():
+                return
+        pytest.fail("a whole file of the journal was written")
+
+    monkeypatch.setattr(machine.store.engine, "write_out", write_out)
+    write_until(lambda: began.wait(0.1))
+    keys, hurried = calls[0]
+    assert keys == [KEY] and not hurried()
+    write_until(hurried)
+    go_on.set()
+
+    machine.journal.finish()
+    machine.lose_power()
+    assert get(machine.store, KEY) == b"x" * 50_000
+    machine.journal.finish()
+
+
 def _written_until_refused(machine):
     """Writes until one is refused because the disk has lost something; returns what was acknowledged last."""
     last = b""

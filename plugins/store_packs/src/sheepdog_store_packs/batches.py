@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from sheepdog.api import (
@@ -21,6 +21,7 @@ from sheepdog_store_packs.checksums import PackedChecksums
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, byte_ranges, lock_number, marked_runs
 from sheepdog_store_packs.relatives import candidates, relatives_of
+from sheepdog_store_packs.writeback import write_gradually
 
 
 class PackedBatches(PackedChecksums, ShardBatches):
@@ -31,6 +32,10 @@ class PackedBatches(PackedChecksums, ShardBatches):
     def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
         for disk in self._disks.open:
             disk.preload([Name(*key, LIVE if epoch is None else epoch) for key in keys])
+
+    def write_out(self, keys: Sequence[ShardKey], hurried: Callable[[], bool]) -> None:
+        for disk in self._disks.open:
+            write_gradually(disk.files, (disk.cache.get(Name(*key)) for key in keys), hurried)
 
     def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[tuple[NewShard, bytes] | None]:
         names, found = [Name(*key) for key in keys], dict[Name, tuple[PackDisk, Row, bytes]]()

@@ -443,6 +443,14 @@ class PackFiles:
 
     # ---- flushes
 
+    def write_out(self, slots: Iterable[tuple[int, int]]) -> None:
+        """The disk has got the changed pages of these slots (address, length), which leaves less for ``flush``."""
+        ranges: dict[str, list[tuple[int, int]]] = {}
+        for address, length in slots:
+            if address >> 32 in self._dirty:  # then a descriptor is open that learns of any error
+                ranges.setdefault(self.path(address >> 32), []).append((address & OFFSET_MASK, length))
+        file_io.write_out(ranges)
+
     def flush(self, packs: Iterable[int]) -> None:
         """What was written to these packs so far survives a power loss, and so do their names."""
         packs = sorted(packs)

@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
+from typing import TypeAlias
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.storage.journal_files import JOURNAL, TAIL_ENTRIES, JournalFile, Left, file_paths
@@ -48,6 +49,9 @@ _CHANGES = _UNFLUSHED | {JournalKind.FORGET}
 _key_of = tuple.__new__  # a third of what the generated constructor takes
 _META_BYTES = 4096  # above what a record has besides the old bytes
 PENDING_MAX = 1024  # entries that nobody waits for
+
+WriteOut: TypeAlias = Callable[[Sequence[ShardKey], Callable[[], bool]], None]
+"""As ``ObjectStore.write_out``."""
 
 
 class Journal:
@@ -102,6 +106,7 @@ class Journal:
         self._io = threading.RLock()  # held by who writes; taken before ``_lock``
         self._durable = 0  # entries up to this number are on stable storage
         self._flush_store: Callable[[Iterable[ShardKey]], None] = lambda _: None
+        self._write_out: WriteOut | None = None
         self._flush_marks = flush_marks
         self._marked = self._number  # the marks of the entries up to this one are flushed
         paths = file_paths(directory, name)
@@ -129,9 +134,9 @@ class Journal:
         self._ends.emptying((self._place(file),), file.last_number)
         file.clear()
 
-    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
         """``flush_store`` makes everything durable that was applied to some shards."""
-        self._flush_store = flush_store
+        self._flush_store, self._write_out = flush_store, write_out
 
     @staticmethod
     def _collecting(strips: StripMemory) -> StripMemory:
@@ -431,6 +436,15 @@ class Journal:
         file = self._full
         return file is None or self.failed or all(number > file.last_number for number in self._applying)
 
+    def _newer_keys(self) -> list[ShardKey]:
+        with self._lock:
+            return sorted(self._files[self._active].keys)
+
+    def _is_hurried(self) -> bool:
+        """Whether the full file is needed soon."""
+        file = self._files[self._active]
+        return self.failed or not file.room_for(file.size_bytes // 2)
+
     def _clean(self) -> None:
         """The thread: empties the full file, then ends."""
         while True:
@@ -442,6 +456,9 @@ class Journal:
                     self._cleaner = None
                     return
                 keys = sorted(file.keys)
+            if self._write_out is not None and self._trouble is None:
+                self._write_out(keys, self._is_hurried)
+                self._write_out(self._newer_keys(), self._is_hurried)  # the flush would take their pages along
             try:
                 self._flush_store(keys)
             except StoreError as error:

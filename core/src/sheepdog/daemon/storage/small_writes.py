@@ -36,7 +36,7 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.checksums import Checksums
-from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
+from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal, WriteOut
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
@@ -71,6 +71,7 @@ class SmallWriteLog:
         self._given_up = False
         self._scarce: bool | None = None  # not looked at yet
         self._flush: Callable[[Iterable[ShardKey]], None] = _flush_nothing
+        self._write_out: WriteOut | None = None
         self.flush_marks: Callable[[], None] = lambda: None
         self.left = Left()
         self.ends = LogEnds(directory, SMALL_WRITES)
@@ -114,7 +115,7 @@ class SmallWriteLog:
             self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left,
             flush_marks=lambda: self.flush_marks(), ends=self.ends,
         )  # fmt: skip
-        made.serve(self._flush)
+        made.serve(self._flush, self._write_out)
         return made
 
     def _cramped(self) -> bool:
@@ -126,11 +127,11 @@ class SmallWriteLog:
                 logger.info("%s has less than 1 GiB of space: small writes flush the objects", self._directory)
         return self._scarce
 
-    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
         """``flush_store`` makes durable what was applied to some shards. A log that is not synced never calls it."""
-        self._flush = flush_store if self.synced else _flush_nothing
+        self._flush, self._write_out = (flush_store, write_out) if self.synced else (_flush_nothing, None)
         if self._made is not None:
-            self._made.serve(self._flush)
+            self._made.serve(self._flush, self._write_out)
 
     def strips(self) -> StripMemory:
         """What is known of strips."""

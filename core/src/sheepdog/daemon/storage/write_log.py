@@ -17,7 +17,7 @@ from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import OrderedCommits
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.checksums import Checksums
-from sheepdog.daemon.storage.journal import Journal
+from sheepdog.daemon.storage.journal import Journal, WriteOut
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import StoreError, StoreFull
@@ -39,7 +39,7 @@ class Log(Protocol):
     def strips(self) -> StripMemory:
         """The records of the last changes of erasure-coded shards."""
 
-    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
         """``flush_store`` makes everything durable that was applied to some shards."""
 
 
@@ -59,7 +59,7 @@ class StripLog:
         self._revived: dict[ShardKey, object] = {}
         """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
         self.strips_left = journal.strips()  # as the start found them
-        journal.serve(self._flush)
+        journal.serve(self._flush, self._write_out)
 
     def use(self, checked: Checksums | ObjectStore, engine: ObjectStore) -> None:
         """Applies changes to ``checked``: the checksums of this engine, or the engine itself."""
@@ -72,6 +72,9 @@ class StripLog:
         journal = self._given.made
         assert journal is not None, "the journal is used before it is made"
         return journal
+
+    def _write_out(self, keys: Sequence[ShardKey], hurried: Callable[[], bool]) -> None:
+        self._engine.write_out(keys, hurried)
 
     def _flush(self, keys: Iterable[ShardKey]) -> None:
         changes = {key: self._dirty.get(key) for key in keys}

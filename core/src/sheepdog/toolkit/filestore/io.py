@@ -12,8 +12,8 @@ import fcntl
 import mmap
 import os
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 
 from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.filestore.open_files import IN_C, native
@@ -22,7 +22,7 @@ BLOCK_BYTES = 4096
 SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
 CHUNK_BYTES = 1 << 20  # read size of copies and digests
 FOLIO_BYTES_MAX = 256 << 10  # see write_all
-_FICLONE, _RANGE_WRITE = 0x40049409, 2  # linux/fs.h
+_FICLONE, _RANGE_WRITE, _RANGE_WAIT_AFTER = 0x40049409, 2, 4  # linux/fs.h
 
 _COARSE_BYTES = 16 * BLOCK_BYTES
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -67,6 +67,20 @@ def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
 def start_writeback(fd: int) -> None:
     """The kernel begins to write the file's changed pages. The flush that must follow reports any error."""
     _libc.sync_file_range(fd, 0, 0, _RANGE_WRITE)
+
+
+def write_out(ranges: Mapping[str, Sequence[tuple[int, int]]]) -> None:
+    """Sends the changed pages in these ranges (offset, length) of each file to the disk, and waits. Flushes nothing.
+
+    Linux reports a failed writeback once to each descriptor. This function opens its own, so that the flush through
+    the writer's descriptor still gets the error.
+    """
+    with ExitStack() as stack, suppress(OSError):
+        files = [(stack.enter_context(opened(path, os.O_RDONLY)), its) for path, its in ranges.items()]
+        for flags in (_RANGE_WRITE, _RANGE_WAIT_AFTER):
+            for fd, its in files:
+                for offset, length in its:
+                    _libc.sync_file_range(fd, offset, length, flags)
 
 
 def reserve(fd: int, size: int) -> None:

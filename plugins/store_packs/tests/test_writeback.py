@@ -1,0 +1,82 @@
+"""A background flush sends its pages to the disk in small steps."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from sheepdog.toolkit.filestore import io
+from sheepdog_store_packs import writeback
+
+from .helpers import BLOCK, create, key, thin_store
+
+KEYS = [key(1, index) for index in range(12)]
+
+
+@pytest.fixture
+def store(tmp_path):
+    made = thin_store(tmp_path)
+    for one in KEYS:
+        create(made, one, b"a" * BLOCK, 16 * BLOCK)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def steps(monkeypatch):
+    """The ranges of each step."""
+    seen, real = [], io.write_out
+
+    def write_out(ranges):
+        seen.append([one for its in ranges.values() for one in its])
+        real(ranges)
+
+    monkeypatch.setattr(io, "write_out", write_out)
+    monkeypatch.setattr(writeback, "STEPS", 5)
+    return seen
+
+
+def test_each_shard_goes_out_once(store, steps):
+    """The steps are even, and a shard that is gone does no harm."""
+    store.write_out([*KEYS, key(2)], lambda: False)
+
+    assert [len(step) for step in steps] == [3, 3, 3, 3]
+    assert len({one for step in steps for one in step}) == len(KEYS)
+    assert {length for step in steps for _, length in step} == {16 * BLOCK}
+
+
+def test_a_hurry_leaves_the_rest_to_the_flush(store, steps):
+    """A writer must not wait for the pauses."""
+    store.write_out(KEYS, lambda: len(steps) == 2)
+
+    assert len(steps) == 2
+
+
+def test_a_slow_step_is_followed_by_a_pause(store, steps, monkeypatch):
+    """It lasts as long as the step, within limits."""
+    clock = Mock(monotonic=Mock(side_effect=[0, 0.004, 0, 0.00001, 0, 3, 0, 0]))
+    monkeypatch.setattr(writeback, "time", clock)
+
+    store.write_out(KEYS, lambda: False)
+
+    assert [call.args[0] for call in clock.sleep.call_args_list] == [0.004, writeback.PAUSE_MAX_S]
+
+
+def test_the_flush_still_hears_of_errors(store, monkeypatch):
+    """Linux tells each descriptor of a failed writeback once, so the steps must not use the one that flushes."""
+    waited, flushed = set(), set()
+    with monkeypatch.context() as patch:
+        patch.setattr(io, "_libc", Mock(sync_file_range=lambda fd, *_: waited.add(fd)))
+        store.write_out(KEYS, lambda: False)
+    monkeypatch.setattr("os.fdatasync", flushed.add)
+    store.sync(KEYS)
+
+    assert waited and flushed and not waited & flushed
+
+
+def test_flushed_packs_are_left_alone(store, steps):
+    """No descriptor would be open to hear of an error."""
+    store.sync(KEYS)
+
+    store.write_out(KEYS, lambda: False)
+
+    assert not any(steps)
