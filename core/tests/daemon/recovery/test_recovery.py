@@ -409,6 +409,25 @@ async def test_sources_tell_of_their_clients(make_store, monkeypatch):
         assert target.pace.busy() and not target.pace.busy_here()
 
 
+async def test_guests_resume_before_the_pass_over_the_store(make_store, monkeypatch):
+    """In a new epoch, a node with guests neither marks nor lists at first, and their writes need neither."""
+    monkeypatch.setattr(recovery_pace, "HEAD_START_S", 3600.0)
+    async with world(3, make_store) as w:
+        oid = w.object_on(0, 1)
+        await w.sheep[0].objects.create(oid, 0, bytes(OBJECT))
+        for plane in w.sheep:
+            plane.recovery.pace._requests = partial(next, count(1))
+            monkeypatch.setattr(plane.recovery.pace, "_look_at", 0.0)
+        await w.change(1, 2)
+
+        await w.sheep[1].objects.write(oid, 0, b"new")
+
+        assert [plane.recovery.status().phase for plane in w.sheep[1:]] == [recovery.PREPARING] * 2
+        monkeypatch.setattr(recovery_pace, "HEAD_START_S", 0.0)
+        await w.recovered()
+        assert w.content(2, oid) == b"new".ljust(OBJECT, b"\0")
+
+
 async def test_unchanged_copy_is_taken_up_again(make_store):
     """A node that returns with the version that the others have links it into place instead of fetching it."""
     async with world(3, make_store) as w:

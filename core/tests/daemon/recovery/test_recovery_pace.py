@@ -68,6 +68,29 @@ async def test_pieces_follow_the_rate():
     assert (w.pace.piece_bytes(1), w.passed) == (1 << 20, [0, 0])
 
 
+@pytest.mark.parametrize("end", ["time", "need"])
+async def test_head_start(end):
+    """Only a node with guests waits, and no longer than until the time is over or a request needs it."""
+    w, needed = _World(), []
+    await w.pace.give_head_start(w.now, lambda: False)
+    w.request()
+
+    async def wait():
+        await w.pace.give_head_start(w.now, lambda: bool(needed))
+        w.passed.append(1)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(wait)
+        await anyio.sleep(3 * recovery_pace.HEAD_START_STEP_S)
+        assert not w.passed
+        if end == "time":
+            w.now += 2 * recovery_pace.HEAD_START_S
+        else:
+            needed.append(True)
+    w.now += 2 * recovery_pace.RECENT_S
+    await w.pace.give_head_start(w.now, lambda: False)
+
+
 async def test_clients_of_long_ago():
     """What came before the last looks does not slow down a recovery that begins now."""
     w = _World()

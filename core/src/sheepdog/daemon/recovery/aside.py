@@ -110,6 +110,11 @@ class Aside:
         self._final = frozenset()
         self._shards.gate = None
 
+    @property
+    def blocks(self) -> bool:
+        """Whether requests for some shards have to wait for ``check``."""
+        return self._shards.gate is not None
+
     def _doubtful(self, key: ShardKey) -> bool:
         if key in self._final and not self._deleted(key):
             return True

@@ -29,6 +29,9 @@ STAND_BACK_S = 0.1  # at most, for an urgent object whose holders are slow
 BREATH_S = 0.004  # a piece has the bytes that the rate allows in this time
 REQUEST_BYTES = 16 << 10  # a smaller answer costs as much as one of this size
 DEBT_S_MAX = 0.5  # for so long at most, the others make up for what urgent objects have taken
+HEAD_START_S = 0.4  # for the guests in a new epoch, whose requests need new connections, leases and replicas
+HEAD_START_STEP_S = 0.02
+RECENT_S = 2.0  # a guest whose last request is not older may be waiting for that epoch
 
 
 class Pace:
@@ -45,7 +48,7 @@ class Pace:
         self._clock = clock
         self._requests = requests
         self._seen = 0
-        self._seen_at = -BUSY_S
+        self._seen_at = -RECENT_S
         self._told_at = -BUSY_S
         self._look_at = 0.0
         self._throttle = (0, 0, False)
@@ -105,6 +108,17 @@ class Pace:
     def busy(self) -> bool:
         """Clients are at work, here or where objects are fetched from."""
         return self.busy_here() or self._clock.monotonic() - self._told_at < BUSY_S
+
+    async def give_head_start(self, began_s: float, needed: Callable[[], bool]) -> None:
+        """Lets the guests resume in a new epoch before passes over all objects compete with them for the interpreter.
+
+        :param began_s: when this node took up the epoch.
+        :param needed: whether requests may be waiting for such a pass.
+        """
+        self.look()
+        if began_s - self._seen_at < RECENT_S:
+            while not needed() and self._clock.monotonic() - began_s < HEAD_START_S:
+                await anyio.sleep(HEAD_START_STEP_S)
 
     def source_busy(self) -> None:
         """A sheep that something is fetched from has clients at work."""

@@ -519,7 +519,10 @@ class Recovery:
             self.missing.todo, self.missing.in_vain, self._total = {}, {}, 0
             self._phase = RECOVERING
             return True
+        head_start = partial(self.pace.give_head_start, self._clock.monotonic(), lambda: not lifted or aside.blocks)
+        await head_start()
         await aside.check(lifted)
+        await head_start()  # a node that has just joined knows only now that there are guests
         if self._replaced():
             return True
         self._doubts_listed = self._doubts
