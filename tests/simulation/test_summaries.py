@@ -121,7 +121,8 @@ def test_only_what_changed_is_marked_stale(retired, absence):
     simulate(1, scenario, setup="init")
 
 
-def test_host_with_two_nodes(retired):
+@pytest.mark.parametrize("seed", range(3))
+def test_host_with_two_nodes(retired, seed):
     """The nodes of one zone leave and return one after the other, and keep most of their objects."""
 
     async def scenario(simulation):
@@ -130,14 +131,16 @@ def test_host_with_two_nodes(retired):
         for number, oid in zip((2, 3), own, strict=False):
             await simulation.kill(number)
             await disk.write([oid], b"y")
-        for number in (2, 3):
-            await simulation.restart(number)
+        await simulation.restart(2)
+        # Otherwise the other node may join first, fetch these objects, and mark them stale when it hands them back.
+        await simulation.until(lambda: len(simulation.nodes[0].sheep.state.members) == 3, "the first to return")
+        await simulation.restart(3)
         await disk.check()
         assert len(own) > 2
         assert retired >= set(own[:2])
         assert retired.isdisjoint(own[2:])
 
-    simulate(1, scenario, setup="init", recovery_delay_s=600)
+    simulate(seed, scenario, setup="init", recovery_delay_s=600)
 
 
 async def overlapping_absences(simulation):
