@@ -148,6 +148,6 @@ DISK_FAILED = (
 DISKS = (
     Fault(only_disk_fails, DISK_FAILED),
     Fault(only_disk_turns_read_only, DISK_FAILED),
-    Fault(one_of_two_disks_fails, DISK_FAILED),
+    Fault(one_of_two_disks_fails, DISK_FAILED, refusals_of_strips=(Result.EIO,)),
     Fault(disk_full, refusals=(Result.NO_SPACE,)),
 )

@@ -325,7 +325,7 @@ PROCESSES = (
     Fault(as_many_as_may_die),
     Fault(all_killed),
     Fault(stopped_for_a_moment),
-    Fault(stopped_beyond_its_session),
+    Fault(stopped_beyond_its_session, (r"ending the zookeeper session",)),
     Fault(disks_change_during_recovery),
     Fault(nodes_change_during_recovery, refusals_of_strips=(Result.EIO,)),
     Fault(bytes_flipped, (r"corrupt", r"differs")),
