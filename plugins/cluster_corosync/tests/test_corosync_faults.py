@@ -184,7 +184,8 @@ async def test_one_per_process(options):
         first = await join(tasks, 0, options)
         refusal = "does not answer"
         with anyio.fail_after(PATIENCE_S):
-            while "does not answer" in refusal:  # on a busy machine a short attempt ends before the daemon answers
+            # On a busy machine a short attempt ends before the daemon has answered, or has told of its quorum.
+            while "does not answer" in refusal or "has no quorum" in refusal:
                 with pytest.raises(ClusterUnavailable) as error:
                     await join(tasks, 1, replace(options, connect_timeout_s=0.5))
                 refusal = str(error.value)
