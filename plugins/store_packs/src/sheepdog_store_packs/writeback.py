@@ -1,8 +1,8 @@
 """Spreads the writes of a background flush over time, so that the guests' writes do not queue behind them.
 
-A checkpoint of the write log or a commit of the index follows thousands of small writes. One flush would hand all their
-pages to the disk at once, and each append to the log would then wait for a full queue. So the pages go out in small
-steps first. After each step, the other writers have the disk to themselves for as long as the step took.
+A checkpoint of the write log follows thousands of small writes. One flush would hand all their pages to the disk at
+once, and each append to the log would then wait for a full queue. So the pages go out in small steps first. After each
+step, the other writers have the disk to themselves for as long as the step took.
 """
 
 from __future__ import annotations
