@@ -97,6 +97,13 @@ async def test_listing_takes_a_failed_disk_out(backend, medium, broken):
     assert not backend.told.ended
 
 
+@pytest.mark.parametrize("text", ["disk /a failed: writing: I/O error", "writing: I/O error"])
+async def test_log_names_a_failed_disk_once(backend, caplog, text):
+    backend.device_failed(StoreDeviceError(text, path="/a"))
+
+    assert "disk /a failed: writing: I/O error" in caplog.messages
+
+
 @pytest.mark.parametrize("mode", list(VnodeMode))
 async def test_most_disks(backend, mode):
     """Where vnodes belong to disks no 33rd one is plugged, because no record has room for it. Each change is told, also

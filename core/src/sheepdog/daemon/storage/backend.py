@@ -209,7 +209,7 @@ class LocalBackend:
         path = error.path
         if path is not None and path not in self._paths:
             return bool(self._paths)  # taken out by an earlier error
-        logger.error("disk %s failed: %s", path or "(unknown)", error)
+        logger.error("disk %s failed: %s", path or "(unknown)", str(error).removeprefix(f"disk {path} failed: "))
         if path is not None and len(self._paths) > 1:
             try:
                 store.remove_disk(path)
