@@ -52,6 +52,16 @@ def processes_below(directory):
     return found
 
 
+def path_without(program, directory):
+    """A search path with every other program, because each driver needs its own servers and tools."""
+    directory.mkdir()
+    names = {path.name for place in os.get_exec_path() for path in Path(place).glob("*")} - {program}
+    for name in names:
+        if found := shutil.which(name):
+            (directory / name).symlink_to(found)
+    return str(directory)
+
+
 @pytest.mark.parametrize(
     "with_qemu",
     [
@@ -63,10 +73,7 @@ def test_main_job(place, image, tmp_path, with_qemu):
     """Import, snapshot, clone, change, kill -9: everything reads back identical, and nothing is left behind."""
     env = {**os.environ, "TMPDIR": str(place)}
     if not with_qemu:
-        env["PATH"] = str(tmp_path)  # the program finds no qemu-img, but servers of the driver
-        for server in ("java", "etcd"):
-            if (found := shutil.which(server)) is not None:
-                (tmp_path / server).symlink_to(found)
+        env["PATH"] = path_without("qemu-img", tmp_path / "bin")
 
     done = subprocess.run(
         [sys.executable, str(PROGRAM), "--image", str(image), *CELL], env=env, capture_output=True, text=True
