@@ -8,12 +8,15 @@ import trio
 from sheepdog.client.management import JobFailed, NotFound
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
 from sheepdog.daemon.jobs import programs, records
+from sheepdog.daemon.metadata.merged import MergedSettings
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import StoreFull
+from sheepdog.model.ids import is_data
 from sheepdog.model.jobs import STUCK_S
 from sheepdog_module_moves.reshaping import Reshaping
 
 from .guests import BLOCK, MiB
-from .managing import api, read, write
+from .managing import api, read, stored_keys, write
 from .operations import Refused, Site, run
 from .outages import Scene
 
@@ -72,6 +75,34 @@ def test_outcome_outlasts_an_outage_for_a_day():
             await one.get_job(job.id)
 
     run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("late", ["settings", "lease"])
+def test_work_resumes_soon_after_an_outage(monkeypatch, late):
+    """Also if the oldest member may lead only some seconds after the last change of the members."""
+    errors = hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
+    read_file = MergedSettings.read_file
+
+    async def read_slowly(settings):
+        await trio.sleep(3)
+        return await read_file(settings)
+
+    async def scenario(simulation):
+        await (await cluster(simulation)).delete_volume("disk")
+        await Scene(simulation).crash()
+        errors.clear()
+        if late == "settings":
+            monkeypatch.setattr(MergedSettings, "read_file", read_slowly)
+        else:
+            until = trio.current_time() + 30
+            serving = SheepState.serving.fget
+            monkeypatch.setattr(SheepState, "serving", property(lambda it: serving(it) and trio.current_time() > until))
+        await Scene(simulation).start(0, 1, 2)
+        await trio.sleep(40)
+
+        assert not any(is_data(key.oid) for key in stored_keys(simulation))
+
+    run(scenario, setup="classic" if late == "settings" else "init")
 
 
 ENDS = {

@@ -78,8 +78,11 @@ class Runner:
 
     def leads(self) -> bool:
         """Whether this node runs the jobs of the oldest member. None does so by settings that may be outdated."""
+        return self._is_current() and self._membership.oldest
+
+    def _is_current(self) -> bool:
         state = self._state
-        return state.serving and not state.joining and state.settings_complete and self._membership.oldest
+        return state.serving and not state.joining and state.settings_complete
 
     def wake(self) -> None:
         """The wanted jobs may have changed."""
@@ -144,11 +147,13 @@ class Runner:
                     tasks.start_soon(self._look_for, kind)
             while True:
                 self._wake = anyio.Event()
+                # No event tells the runner that the node's lease holds again, or that the settings are merged.
+                late = self._state.status is OK and not self._is_current()
                 with logging_errors("the table of jobs"):
                     await self._look()
                 await anyio.sleep(PAUSE_S)
                 busy = self._active or not all(record.finished for record in self.records.all.values())
-                with anyio.move_on_after(BUSY_S if busy else IDLE_S):
+                with anyio.move_on_after(BUSY_S if busy or late else IDLE_S):
                     await self._wake.wait()
 
     async def _look_for(self, kind: Kind) -> None:
