@@ -10,6 +10,7 @@ from sheepdog.daemon.catalog import returned_references
 from sheepdog.daemon.catalog.returned_references import ReturnedReferences
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.objects.removals import Removals
+from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError
@@ -213,6 +214,35 @@ def test_an_unfinished_clone(monkeypatch):
         await one.wait(await one.delete_snapshot(("disk", "s")))
 
         await check(simulation, "clone", b"a" * 6)
+
+    run(scenario, setup="init")
+
+
+def test_a_damaged_volume_goes_during_recovery(monkeypatch):
+    """Recovery has given up on some of its objects by then. It must not go on missing them."""
+    deleted, finish = trio.Event(), Recovery._finish
+
+    async def finish_late(recovery):
+        await deleted.wait()
+        return await finish(recovery)
+
+    async def scenario(simulation):
+        await simulation.start(5)
+        await simulation.format(copies=3, shift=20)
+        one, staying = api(simulation, 0), [node.sheep.recovery for node in simulation.nodes[:3]]
+        await one.create_volume("disk", 20 * MiB, redundancy="2:1")
+        await fill(simulation, "disk", range(20), b"a")
+        monkeypatch.setattr(Recovery, "_finish", finish_late)
+        await simulation.kill(3)
+        await simulation.kill(4)
+        await trio.sleep(20)
+        assert any(recovery.missing.in_vain for recovery in staying)
+
+        await one.wait(await one.delete_volume("disk"))
+        deleted.set()
+        await trio.sleep(10)
+
+        assert all(recovery.whole() for recovery in staying)
 
     run(scenario, setup="init")
 

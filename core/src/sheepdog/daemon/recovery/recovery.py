@@ -179,6 +179,7 @@ class Recovery:
         self._placed_at = 0  # of them when no shard was on the wrong disk
         self._doubts_over = 0  # of them everything is here again
         self._pending: tuple[Ring, bool] | None = None  # (old ring, lifted) of the cause that is not taken up yet
+        self._deleted_meanwhile = False  # a volume was deleted during this recovery
         self._active = False
         self._held = False  # there is no room for what would have to be recovered
         self._waiting_for: tuple[Awaited, ...] = ()  # set while only deferred shards are left
@@ -235,6 +236,7 @@ class Recovery:
 
     def volume_deleted(self) -> None:
         """What it left behind is to be removed, and what was missing of it is not missed any more."""
+        self._deleted_meanwhile = self._active
         if not self._active and any(self._wanted.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
             self.membership_changed(self._state.ring, False)
         if self.sweeper is not None:
@@ -351,11 +353,10 @@ class Recovery:
         self._deferral.clear()
         self._complete = {}
         self.standing.notes.forget_removals()
-        self.missing.in_vain = {}
+        self.missing.todo, self.missing.in_vain = {}, {}
         self._pending = None
         self._active = False
         self._doubts_over = self._doubts
-        self.missing.todo = {}
         self.finder.forget_rings()
         self._index.forget()
         self.standing.unsettled.forget()
@@ -554,8 +555,7 @@ class Recovery:
         self.missing.todo, misplaced = todo, set() if self._state.conversion_postponed else misplaced
         self.missing.todo.update(dict.fromkeys(sorted(misplaced)))
         self.missing.misplaced, self._relocated = misplaced, set(misplaced)
-        self.missing.no_room = {}
-        self.missing.in_vain = {}
+        self.missing.no_room, self.missing.in_vain = {}, {}
         self._total, self.pace.received_bytes = len(self.missing.todo), 0
         self._held, self._passes.paused = overfull, False
         self._phase = RECOVERING
@@ -657,12 +657,13 @@ class Recovery:
                 logger.warning("completion of recovery could not be announced: %s", error)
         if self._replaced():
             return True
-        self._active = False
+        self._active = self.standing.wildcard = False
         if not self.missing.in_vain:
             self._doubts_over = self._doubts_listed
-        self.standing.wildcard = False
-        if self.standing.progress.gathered == self._state.epoch and not self.missing.in_vain:
-            self._purge_soon(again)
+            if self.standing.progress.gathered == self._state.epoch:
+                self._purge_soon(again)
+        elif self._deleted_meanwhile:
+            self.volume_deleted()
         return True
 
     async def _note_cramped(self) -> None:
