@@ -146,7 +146,7 @@ def test_ten_thousand_vdis(fresh_cluster: Start, tmp_path: Path, capsys: pytest.
     assert took < 30
     with capsys.disabled():
         print(
-            f"\nRUN-3: {MANY_VDIS} vdis created in {created:.0f} s, listed in {took:.1f} s, "
+            f"\n{MANY_VDIS} vdis created in {created:.0f} s, listed in {took:.1f} s, "
             f"{largest >> 20} MiB at most",
             flush=True,
         )

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import struct
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -284,6 +285,19 @@ def test_an_index_that_is_damaged_under_a_running_store(disk, name, damage):
     assert readable(thin_store(disk)) == {*found, NEW}
 
 
+def test_a_wrong_bit_that_makes_the_index_read_only(disk):
+    """SQLite reads a database whose header has an unknown write version. The first commit leads to its repair."""
+    filled(disk).close()
+    flip(disk / "packs/index.db", 18, 4)
+
+    store = thin_store(disk)
+    store.integrity.repairing(lambda: create(store, NEW, b"new", durable=True))
+    crash(store, disk)
+
+    store = thin_store(disk)
+    assert readable(store) == {*CONTENTS, NEW} and not store.integrity.has_lost
+
+
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 1500), marks=pytest.mark.soak)])
 def test_any_wrong_bit_in_the_index(disk, tmp_path, seeds):
     """No shard is wrong, and none is lost without a report."""
@@ -297,7 +311,7 @@ def test_any_wrong_bit_in_the_index(disk, tmp_path, seeds):
 
         store = thin_store(copy)
         assert readable(store) == set(CONTENTS) or store.integrity.has_lost, seed
-        churn(store)
+        store.integrity.repairing(partial(churn, store))  # only a commit notices some damage
         assert stored_blocks(copy) >= 24, seed
         store.close()
         shutil.rmtree(copy)
