@@ -34,6 +34,7 @@ SLICE_SEED = 3
 MANY_NODES = 50
 MANY_VDIS = 10_000
 SHEEP_BYTES_MAX = 300 << 20
+MANY_VDIS_BYTES_MAX = 400 << 20  # a node of a thin cluster grows by about 20 KiB with each volume
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
@@ -157,6 +158,6 @@ def test_ten_thousand_vdis(fresh_cluster: Start, tmp_path: Path, capsys: pytest.
     back = time.monotonic() - begun
     largest = max(memory_bytes(sheep) for sheep in cluster.live)
     assert len(cluster.dog("vdi", "list", "-r", node=2, timeout_s=60).stdout.splitlines()) == MANY_VDIS
-    assert largest < SHEEP_BYTES_MAX
+    assert largest < MANY_VDIS_BYTES_MAX
     with capsys.disabled():
         print(f"a node that was away has them all after {back:.0f} s, {largest >> 20} MiB at most", flush=True)
