@@ -147,8 +147,7 @@ def test_ten_thousand_vdis(fresh_cluster: Start, tmp_path: Path, capsys: pytest.
     assert took < 30
     with capsys.disabled():
         print(
-            f"\n{MANY_VDIS} vdis created in {created:.0f} s, listed in {took:.1f} s, "
-            f"{largest >> 20} MiB at most",
+            f"\n{MANY_VDIS} vdis created in {created:.0f} s, listed in {took:.1f} s, {largest >> 20} MiB at most",
             flush=True,
         )
     cluster.kill(2)

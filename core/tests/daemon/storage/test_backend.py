@@ -99,6 +99,7 @@ async def test_listing_takes_a_failed_disk_out(backend, medium, broken):
 
 @pytest.mark.parametrize("text", ["disk /a failed: writing: I/O error", "writing: I/O error"])
 async def test_log_names_a_failed_disk_once(backend, caplog, text):
+    """Whether or not the store's error names it too."""
     backend.device_failed(StoreDeviceError(text, path="/a"))
 
     assert "disk /a failed: writing: I/O error" in caplog.messages
