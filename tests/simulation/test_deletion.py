@@ -9,6 +9,8 @@ import trio
 from sheepdog.daemon.catalog import returned_references
 from sheepdog.daemon.catalog.returned_references import ReturnedReferences
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.references import is_map_write
 from sheepdog.daemon.objects.removals import Removals
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.sweep import Sweeper
@@ -18,6 +20,7 @@ from sheepdog.model.ids import data_oid, inode_oid, is_data, is_ledger
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import BatchRemoval
+from sheepdog.wire.results import Result
 
 from .cases import seeds, slow_except
 from .guests import BLOCK, Guest, MiB
@@ -358,4 +361,46 @@ def test_a_node_dies_in_a_batch(monkeypatch):
         await check(simulation, "disk", b"a" * 20, "s")
         assert len(left(simulation, is_data)) == 20
 
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("fault", ["lost answer", "dead host", "outage"])
+def test_a_fault_in_a_batch_leaks_no_private_object(monkeypatch, fault):
+    """A repeated map write finds its entries cleared, and the sweep skips a volume that is older than the processes."""
+    write_now, written = Primary.write_now, trio.Event()
+
+    def write_once_in_vain(primary, oid, offset, data, placement, done, **how):
+        def ended(_):
+            written.set()
+            if fault == "lost answer":
+                done(Result.NETWORK_ERROR)
+
+        if is_map_write(oid, offset, len(data)) and not hit:
+            hit.append(primary)
+            return write_now(primary, oid, offset, data, placement, ended, **how)
+        return write_now(primary, oid, offset, data, placement, done, **how)
+
+    async def scenario(simulation):
+        one = await family(simulation)
+        await fill(simulation, "disk", range(4), b"b")
+        await trio.sleep(1)
+        monkeypatch.setattr(Primary, "write_now", write_once_in_vain)
+
+        await one.delete_volume("disk")
+        await written.wait()
+        hosts = [
+            node.number for node in simulation.nodes if fault == "outage" or node.sheep.recovery is hit[0].recovery
+        ]
+        if fault != "lost answer":
+            for number in hosts:
+                await simulation.kill(number, power=True)
+            for number in hosts:
+                await simulation.restart(number)
+        await simulation.settled()
+        await trio.sleep(30)
+
+        await check(simulation, "disk", b"a" * 6, "s")
+        assert len(left(simulation, is_data)) == 6
+
+    hit = []
     run(scenario, setup="init")

@@ -7,8 +7,11 @@ map writes to other entries may join, so that they share its round trip and its 
 
 Dropping (0, 0) removes the object, provided the inode's own volume made it; anything else goes to the ledger of the
 data object, whose primary reads, changes and writes it alone in the ledger's lane. No reference is dropped twice, or an
-object would go that is still in use: what a retry might repeat is not retried, and at worst an unused object stays, at
-most until its volume is deleted (``recovery.sweep``).
+object would go that is still in use: what a retry might repeat is not retried, and at worst an unused object stays
+for ``recovery.sweep``.
+
+A deleted volume removes its private objects before it clears their entries. Nobody reads them any more and a removal
+can be repeated, so a fault between the two steps leaks nothing.
 """
 
 from __future__ import annotations
@@ -55,6 +58,11 @@ class Drop:
     count: int
     by: int
     epoch: int
+
+    @property
+    def private(self) -> bool:
+        """No other volume shares the object, so it has no ledger."""
+        return not (self.generation or self.count)
 
 
 @dataclass(slots=True)
@@ -231,7 +239,7 @@ class References:
         def all_written(worst: int) -> None:
             if worst or not drops:
                 done(worst)
-            elif self._drop_first() or self._is_deleted(by) or any(not (one.generation or one.count) for one in drops):
+            elif self._drop_first() or self._is_deleted(by) or any(one.private for one in drops):
                 # A private object is removed before the answer: its owner may create it again right afterwards.
                 # A deletion waits too, because it would clear entries faster than their references are dropped.
                 self._drop_then(drops, lambda: done(0))
@@ -239,9 +247,16 @@ class References:
                 done(0)
                 self._drop_then(drops, None)
 
-        written = collect(len(writes), all_written)
-        for where, content in writes:
-            self._primary.write_now(oid, where, content, placement, written)
+        def write() -> None:
+            written = collect(len(writes), all_written)
+            for where, content in writes:
+                self._primary.write_now(oid, where, content, placement, written)
+
+        if self._is_deleted(by) and (private := [one for one in drops if one.private]):
+            drops = [one for one in drops if not one.private]
+            self._drop_then(private, write)
+        else:
+            write()
 
     # ---- dropping
 
@@ -259,7 +274,7 @@ class References:
 
         batched = self._is_deleted(drops[0].by)
         for lost in drops:
-            if batched and not (lost.generation or lost.count):
+            if batched and lost.private:
                 self._dropping += 1  # beyond the limit: a batch of removals costs about as much as a few ledgers
                 self.release(lost, partial(self._dropped, lost, dropped))
             else:
@@ -282,7 +297,7 @@ class References:
 
     def release(self, drop: Drop, done: Done) -> None:
         """One reference is given up."""
-        if drop.generation or drop.count:
+        if not drop.private:
             self._gateway.submit_decref(ledger_oid(drop.oid), drop.generation, drop.count, done)
         elif vid_of(drop.oid) == drop.by:
             # The owner may make it again as soon as the map write is answered. In this epoch that is after the removal,
