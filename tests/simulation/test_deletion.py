@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -16,7 +17,7 @@ from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError
-from sheepdog.model.ids import data_oid, inode_oid, is_data, is_ledger
+from sheepdog.model.ids import data_oid, inode_oid, is_data, is_inode, is_ledger
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import BatchRemoval
@@ -403,4 +404,41 @@ def test_a_fault_in_a_batch_leaks_no_private_object(monkeypatch, fault):
         assert len(left(simulation, is_data)) == 6
 
     hit = []
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("late", ["the deletion", "the entry"])
+@pytest.mark.parametrize("end", ["deletion", "rollback"])
+def test_a_guest_does_not_read_the_cleared_map(monkeypatch, end, late):
+    """A node without the map lease asks the inode for each read. Its guest gets the data or an error, never zeros."""
+
+    async def scenario(simulation):
+        one, node = await family(simulation, 1), simulation.nodes[1]
+        await (await Guest.open(simulation.nodes[0])).write(0, b"b" * MiB)  # it shares nothing now
+        guest = await Guest.open(node)
+        device = guest.volume.shared.device
+        monkeypatch.setattr(device.lease, "try_soon", lambda: None)
+        assert not device.exact
+        if late == "the deletion":
+            simulation.cluster.delay(node.node.id, 1.5)
+        else:
+            submit = device.io.submit_read
+
+            async def read_late(*what):
+                await trio.sleep(1)
+                with node.sheep.batcher:
+                    submit(*what)
+
+            def submit_read(oid, *what):
+                device.spawn(read_late, oid, *what) if is_inode(oid) else submit(oid, *what)
+
+            monkeypatch.setattr(device, "io", SimpleNamespace(submit_read=submit_read))
+
+        async with trio.open_nursery() as tasks:
+            back = partial(one.roll_back, ("disk", "s"), force=True)
+            tasks.start_soon(back if end == "rollback" else partial(one.delete_volume, "disk", force=True))
+            with trio.fail_after(60), pytest.raises(SheepdogError):
+                while await guest.read(0) == b"b" * BLOCK:
+                    await trio.sleep(0.5)
+
     run(scenario, setup="init")

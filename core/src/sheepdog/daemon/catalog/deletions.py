@@ -244,6 +244,7 @@ class Deletions(Kind):
             return not stopped
 
         await self._return_references(vid)
+        await self._barrier.confirm()  # a member that has not ended its opens yet would read cleared entries as holes
         await self._reclaimer.reclaim(header, batch=how.batch, pause_s=how.pause_ms / 1000, wanted=wanted)
         if not stopped:
             await self._end(vid, header)

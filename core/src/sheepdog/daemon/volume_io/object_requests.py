@@ -225,7 +225,7 @@ class Read(Part):
 
     def _got_owner(self, result: int, data: Any) -> None:  # Any: the bytes on success
         device = self.device
-        if device.frozen or self.vid != device.vid:
+        if device.frozen or self.vid != device.vid or device.ended is not None:
             self.start()
         elif result:
             self.failed(result)
