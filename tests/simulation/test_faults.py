@@ -13,7 +13,7 @@ import trio
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
-from sheepdog.daemon.recovery import recovery
+from sheepdog.daemon.recovery import lister
 from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
 from sheepdog.testing.simulation.workload import Workload
@@ -129,7 +129,7 @@ def test_acknowledged_writes_survive(faults, seed, rate):
 @pytest.mark.parametrize("seed", seeds())
 def test_few_are_asked(seed, monkeypatch):
     """As in clusters of many sheep, where each asks only those for lists of objects that can have some for it."""
-    monkeypatch.setattr(recovery, "ASK_ALL_MAX", 0)
+    monkeypatch.setattr(lister, "ASK_ALL_MAX", 0)
 
     simulate(seed, lambda simulation: under_faults(simulation, mixed, nodes=6, rounds=4))
 

@@ -90,3 +90,29 @@ async def test_read_before_a_write(monkeypatch, change, arguments):
 
             assert await result_of(plane.batcher, start) == Result.NETWORK_ERROR
             assert not (store.read_into.called or store.try_read_into.called)
+
+
+async def test_replaced_recovery_waits_for_an_unchecked_shard():
+    """It reads a block map of which this node has the only replica. So the check must not wait for that recovery."""
+    async with world(2, make_store) as w:
+        plane, lost, inode = w.sheep[0], w.object_on(1, 0), w.object_on(0, 1)
+        reached, go = anyio.Event(), anyio.Event()
+
+        async def again(*_):
+            reached.set()
+            await go.wait()
+            return bytes(await plane.objects.read(inode, 0, 512)) == OLD
+
+        plane.recovery._wanted.again = again
+        w.put(1, lost, NEW)
+        await w.change(0, 1)
+        await reached.wait()
+        await until(lambda: not w.sheep[1].recovery.status().in_recovery, "the other node to recover")
+        w.put(0, inode, OLD)
+        await w.change(0, 1, storing=[1])
+        await w.change(0, 1)
+        go.set()
+
+        await w.recovered()
+
+        assert w.holders(lost) == w.holders(inode) == [0, 1]

@@ -21,6 +21,7 @@ from functools import partial
 from itertools import chain, islice, pairwise
 from typing import TypeAlias
 
+import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
@@ -77,6 +78,7 @@ class Aside:
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""
+        self._checking = anyio.Lock(fast_acquire=True)
         self._causes = 0  # counts those for a check that are not new epochs
         self._checked: tuple[int, Ring] | None = None  # that count when the last check began, and its newest ring
         self._final: frozenset[ShardKey] = frozenset()  # inodes of deleted volumes that stayed when all else left
@@ -129,6 +131,10 @@ class Aside:
 
         :param lifted: the newest of them began with a change of members, so what leaves was valid until the one before.
         """
+        async with self._checking:
+            await self._check(lifted)
+
+    async def _check(self, lifted: bool) -> None:
         final = self._final
         if outdated := self._given_again():
             await self._in_lanes(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))

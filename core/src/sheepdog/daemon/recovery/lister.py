@@ -41,9 +41,11 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, vid_of
+from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
 from sheepdog.model.ordering import PART, in_order
 from sheepdog.model.policy import data_strips
+from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import OBJECT_PAGE, RECOVERY_POINT
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -55,6 +57,7 @@ LIST_BYTES_FIRST = 1 << 20
 LIST_BYTES_MAX = 64 << 20  # of one answer; a longer list comes in several
 LIST_RETRY_S = 0.05
 AT_ONCE = 256  # objects that are placed without a break
+ASK_ALL_MAX = 16  # sheep: that costs little, and finds what went missing unnoticed
 
 
 @dataclass(slots=True)
@@ -151,6 +154,20 @@ class Lister:
         if listed is None:
             return await self._executor.run(lambda: [oid for oid, _ in store.keys() if vid_of(oid) in vids])  # noqa: SIM118
         return all_oids({group: bits for group, bits in listed.live.items() if vid_of_group(group) in vids})
+
+    def sources(self, old_ring: Ring, *, settled: bool) -> tuple[set[NodeId] | None, set[NodeId]]:
+        """The arguments of ``others`` after a change of members.
+
+        :param settled: every member had all its objects until that change.
+        """
+        state = self._state
+        many = len(state.ring.with_disks) > ASK_ALL_MAX
+        moved = moves(old_ring, state.ring, state.widths) if many and settled else None
+        if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # that needs to know of every object
+            return None, set()
+        me, there = state.me.id, {node.id for node in old_ring.nodes}
+        holders = {node for before, now in moved if me in now and me not in before for node in before}
+        return holders, {node.id for node in state.ring.nodes if node.id not in there}
 
     async def others(self, holders: Collection[NodeId] | None = None, new: Collection[NodeId] = ()) -> Listed | None:
         """What the other members hold; ``None`` when the epoch ended before all answered.

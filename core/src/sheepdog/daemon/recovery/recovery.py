@@ -60,9 +60,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError, StoreDeviceError
-from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
-from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
@@ -73,7 +71,6 @@ logger = logging.getLogger(__name__)
 PREPARING, RECOVERING, NOTIFYING = 0, 1, 2
 PARALLEL_PER_DISK = 4  # objects; each of them in pieces, one after the other
 PIECES_SPARE = 2  # under way, beside one for every other object: the rest is being written down
-ASK_ALL_MAX = 16  # sheep: that costs little, and finds what went missing unnoticed
 RETRY_S = 0.5
 ROOM_RETRY_S = 5.0  # for what found no space on our disks, until somebody makes some
 
@@ -250,6 +247,8 @@ class Recovery:
         self.standing.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
         if self._aside is not None:
             self._aside.add(lifted=lifted)
+            if self._aside.blocks:
+                self._spawn(self._open_gate, self._aside)
         self._doubts += not lifted
         self._returning.served()
         self.standing.generation += 1
@@ -495,10 +494,17 @@ class Recovery:
                 if not self._replaced() and not self.missing.todo and not await self._try(self._finish):
                     self._wake.set()
 
-    async def _try(self, step: Callable[[], Awaitable[bool]]) -> bool:
+    async def _open_gate(self, aside: Aside) -> None:
+        """Checks the store if ``run`` is late, because the replaced recovery may be waiting for a gated shard."""
+        await anyio.sleep(RETRY_S)
+        while self._pending is not None and aside.blocks:
+            await self._try(partial(aside.check, self._pending[1]))
+            await anyio.sleep(RETRY_S)
+
+    async def _try(self, step: Callable[[], Awaitable[bool | None]]) -> bool:
         """What ``step()`` says; False after an error, which has been dealt with as far as possible."""
         try:
-            return await step()
+            return bool(await step())
         except StoreDeviceError as error:
             await self._keep.disk_failed(error)
         except SheepdogError as error:
@@ -527,7 +533,8 @@ class Recovery:
         if self._replaced():
             return True
         self._doubts_listed = self._doubts
-        others = await self._lister.others(*self._sources(old_ring))
+        settled = not self.lacking and self.clean_epoch == self._state.epoch - 1
+        others = await self._lister.others(*self._lister.sources(old_ring, settled=settled))
         if self._state.epoch != epoch or self._replaced():
             return True
         if others is None:
@@ -570,18 +577,6 @@ class Recovery:
         found = await self._executor.run(lambda: set(self._store().misplaced()))
         self._placed_at = 0 if found else doubts
         return found
-
-    def _sources(self, old_ring: Ring) -> tuple[set[NodeId] | None, set[NodeId]]:
-        """Who had what belongs here since the last change of members, and who has come with it; ``None``: anybody."""
-        state = self._state
-        many = len(state.ring.with_disks) > ASK_ALL_MAX
-        settled = many and not self.lacking and self.standing.progress.gathered == state.epoch - 1
-        moved = moves(old_ring, state.ring, state.widths) if settled else None
-        if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # that needs to know of every object
-            return None, set()
-        me, there = state.me.id, {node.id for node in old_ring.nodes}
-        holders = {node for before, now in moved if me in now and me not in before for node in before}
-        return holders, {node.id for node in state.ring.nodes if node.id not in there}
 
     # ---- recovering
 
