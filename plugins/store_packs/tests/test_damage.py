@@ -260,6 +260,25 @@ def test_an_older_or_lost_index_erases_no_pack(disk, tmp_path, damage):
     assert not any(path.exists() for path in before) and not store.integrity.findings()
 
 
+@pytest.mark.parametrize(
+    "statement", ["DROP TABLE packs", "DELETE FROM packs WHERE pack = 3", "UPDATE packs SET length = length + 1"]
+)
+def test_an_outdated_index_that_has_also_lost_its_list_of_packs(disk, statement):
+    """The stamps still reveal that it lacks a commit, although that commit began no new pack."""
+    *earlier, last = CONTENTS
+    store = filled(disk, {name: CONTENTS[name] for name in earlier})
+    older = {path: path.read_bytes() for path in (disk / "packs/index.db", disk / "packs/index.db-wal")}
+    create(store, last, CONTENTS[last], durable=True)
+    crash(store, disk)
+    for path, content in older.items():
+        path.write_bytes(content)
+    change_index(disk, statement)
+
+    store = thin_store(disk)
+
+    assert last not in readable(store) and store.integrity.has_lost
+
+
 def test_a_wrong_bit_early_in_the_log_costs_nothing(disk):
     """SQLite would drop all later commits."""
     crash(filled(disk), disk)

@@ -204,12 +204,13 @@ def adopted(directory: str, number: int, length: int) -> Pack:
     return Pack(length, max(size, length))
 
 
-def commits_needed(directory: str, state: State, packs: Mapping[int, Pack]) -> int:
-    """How many commits an index with that state and these packs must have, according to the stamps.
+def commits_needed(directory: str, packs: Mapping[int, Pack]) -> int:
+    """How many commits an index with these packs must have, according to the stamps.
+
+    The packs that it does not name count too, because it may be older than they are, or have lost their rows.
 
     :raises OSError: the directory cannot be read.
     """
-    later = {number: 0 for number in pack_numbers(directory) if number << 32 >= state.end}
-    places = later | {number: pack.stamp_at for number, pack in packs.items()}
+    places = dict.fromkeys(pack_numbers(directory), 0) | {number: pack.stamp_at for number, pack in packs.items()}
     stamps = (read_stamp(directory, number, at) for number, at in places.items())
     return max((stamp.commits for stamp in stamps if stamp is not None), default=0)

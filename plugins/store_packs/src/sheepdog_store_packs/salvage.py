@@ -114,7 +114,7 @@ def why_unusable(directory: str, found: Inspection | None) -> str:
     state = None if found is None else found.state()
     if found is None or state is None:
         return "it cannot be read"
-    needed = inspection.commits_needed(directory, state, found.packs(directory))
+    needed = inspection.commits_needed(directory, found.packs(directory))
     return "it is older than the packs" if state.commits < needed else ""
 
 
