@@ -108,6 +108,18 @@ def test_linearizable_histories():
                 history.settle(history.now())
 
 
+def test_slow_health_check():
+    """A failed write may still appear while the check runs that finds the disk healthy."""
+    history = History()
+    history.failed(history.begin(0, 1))
+    asked = history.now()
+    history.read(0, history.now(), 0)
+    history.read(0, history.now(), 1)
+    history.settle(asked)
+
+    assert history.possible(0, history.now()) == [0, 1]
+
+
 def test_possible():
     """The values of an interval are the last one before it and those written during it."""
     history = History("empty")

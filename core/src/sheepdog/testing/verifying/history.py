@@ -65,9 +65,11 @@ class History:
         self._failed.append(written)
 
     def settle(self, moment: int) -> None:
-        """The disk was healthy at ``moment``: each write that had failed by then has happened, or never will."""
+        """The disk was healthy at some time since ``moment``: each write that had failed before has happened by now, or
+        never will."""
+        now = self.now()
         while self._failed and self._failed[0].failed < moment:
-            self._failed.pop(0).end = moment
+            self._failed.pop(0).end = now
 
     def possible(self, block: int, began: int, ended: int = NEVER) -> list[Hashable]:
         """What the block may have held at some time between ``began`` and ``ended``."""
