@@ -5,19 +5,23 @@ import trio
 
 from sheepdog.daemon.cluster.barrier import PATIENCE_S
 from sheepdog.daemon.objects.changes import Changes
+from sheepdog.daemon.objects.discards import _Discard
 from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
+from sheepdog.daemon.volume_io.map_writes import MapWrites
 from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.simulation import simulate
+from sheepdog.wire.results import Result
 
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
 from .managing import api
 
 OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
 DELAY_S = 4
+LAST = 8
 
 
 def delay(monkeypatch, simulation, owner, name, seconds=DELAY_S):
@@ -114,6 +118,159 @@ def test_write_behind_a_fence(monkeypatch):
         await second.write(0, NEW)
 
         assert await dropped(outcome) and await second.read(0) == NEW
+
+    simulate(1, scenario)
+
+
+async def owner_and_next(simulation):
+    """The guest with the map lease, the node of the map's primary, and a third node. All objects but the last exist."""
+    _, vid = await make_disk(simulation, 3, LAST + 1)
+    nodes = sorted(simulation.nodes, key=lambda node: node.sheep.gateway.placer.placement(inode_oid(vid)).index)
+    guest = await Guest.open(nodes[1])
+    for index in range(LAST):
+        await guest.write(index * MiB, OLD)
+    return guest, nodes[0], nodes[2]
+
+
+def object_of(node, guest):
+    """The offset of an object that has this node as its primary."""
+    placer, vid = node.sheep.gateway.placer, guest.volume.info.vid
+    return next(index * MiB for index in range(LAST) if placer.placement(data_oid(vid, index)).here)
+
+
+def give_up_discard(guest, offset, length):
+    with guest.sheep.batcher:
+        guest.volume.discard(offset, length, lambda *_: None)
+    guest.volume.stop_waiting()
+
+
+async def all_read(simulation, offset):
+    """What each node reads there after everything has ended."""
+    await trio.sleep(5 * DELAY_S)
+    return {await (await Guest.open(node)).read(offset) for node in simulation.nodes}
+
+
+@pytest.mark.parametrize("successor", ["without the lease", "with the lease", "on the same node"])
+@pytest.mark.parametrize(
+    ("length", "owner", "name"),
+    [(MiB, References, "_write_map"), (BLOCK, _Discard, "_look")],
+    ids=["a whole object", "the rest of an object"],
+)
+def test_discard_that_frees_its_object_late(monkeypatch, length, owner, name, successor):
+    """The guest writes to the object that its discard has yet to free. The write stays."""
+
+    async def scenario(simulation):
+        first, _, third = await owner_and_next(simulation)
+        at = object_of(third, first)
+        stays = await Guest.open(first) if successor == "on the same node" else None
+        if length < MiB:  # as after a map write that succeeds at its second attempt
+            monkeypatch.setattr(References, "_drop_then", lambda _, drops, after: after())
+        with monkeypatch.context() as patch:
+            delay(patch, simulation, owner, name)
+            give_up_discard(first, at, length)
+            await trio.sleep(0.5)
+        if successor != "without the lease":
+            for node in simulation.nodes:
+                first.sheep.gateway.peers.link(node.sheep.state.me.id).abort()
+            await first.volume.aclose()
+            await trio.sleep(0.5)
+        await (stays or await Guest.open(third)).write(at, NEW)
+
+        assert await all_read(simulation, at) == {NEW}
+
+    simulate(1, scenario)
+
+
+def test_creation_that_outlives_its_connection(monkeypatch):
+    """Another guest gets the map lease and creates the same object. The late creation does not replace it."""
+
+    async def scenario(simulation):
+        first, _, third = await owner_and_next(simulation)
+        at, other = object_of(third, first), await Guest.open(third)
+        await other.write(at, OLD)
+        await first.trim(at, MiB)
+        await other.volume.refresh()
+        me = first.sheep.state.me.id
+        connection = next(one for one, node in third.sheep.fences.incoming.items() if node == me)
+        with monkeypatch.context() as patch:
+            held = []
+            patch.setattr(Changes, "apply", lambda *arguments: held.append(arguments))
+            give_up(first, at + MiB // 2, bytes(MiB // 2))  # a small creation would bypass the primary
+            await trio.sleep(0.5)
+        simulation.network.cut(me.host, third.host)
+        first.sheep.gateway.peers.link(third.sheep.state.me.id).abort()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(other.write, at + BLOCK, NEW)
+            await trio.sleep(1)
+            assert connection.open
+            with third.sheep.batcher:
+                for arguments in held:
+                    Changes.apply(*arguments)
+            await trio.sleep(0.1)
+            simulation.heal()
+
+        assert await all_read(simulation, at + BLOCK) == {NEW}
+
+    simulate(1, scenario)
+
+
+def test_discard_in_the_network():
+    """The map write of the discard reaches the map's primary only after the guest's next write."""
+
+    async def scenario(simulation):
+        first, primary, third = await owner_and_next(simulation)
+        at = object_of(third, first)
+        simulation.network.cut(first.sheep.state.me.id.host, primary.host)
+        give_up_discard(first, at, MiB)
+        await trio.sleep(0.1)
+        simulation.network.timers.after(1.5, simulation.heal)
+        await (await Guest.open(third)).write(at, NEW)
+
+        assert await all_read(simulation, at) == {NEW}
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("ahead", ["its own", "another guest's"])
+def test_discard_behind_a_map_write(monkeypatch, ahead):
+    """It waits at its gateway until a slow map write has ended, and is late by then."""
+
+    async def scenario(simulation):
+        first, _, third = await owner_and_next(simulation)
+        other = first if ahead == "its own" else await Guest.open(first)
+        with monkeypatch.context() as patch:
+            delay(patch, simulation, MapWrites, "_written")
+            with other.sheep.batcher:
+                other.volume.write(LAST * MiB, OLD, lambda *_: None)
+            await trio.sleep(0.5)
+            give_up_discard(first, 0, MiB)
+        await (await Guest.open(third)).write(0, NEW)
+
+        assert await all_read(simulation, 0) == {NEW}
+
+    simulate(1, scenario)
+
+
+def test_discard_that_could_share_a_map_write(monkeypatch):
+    """The map write fails, and is repeated for another guest of the same node, but without the discard."""
+
+    async def scenario(simulation):
+        first, _, third = await owner_and_next(simulation)
+        other = await Guest.open(first)
+        with monkeypatch.context() as patch:
+            delay(patch, simulation, MapWrites, "_written", 0.5)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(other.write, LAST * MiB, OLD)
+                await trio.sleep(0.2)
+                patch.undo()
+                patch.setattr(References, "_write_map", lambda *arguments: arguments[-1](Result.NETWORK_ERROR))
+                give_up_discard(first, 0, MiB)
+                nursery.start_soon(other.trim, MiB, MiB)
+                await trio.sleep(1)
+                await (await Guest.open(third)).write(0, NEW)
+                patch.undo()
+
+        assert await all_read(simulation, 0) == {NEW}
 
     simulate(1, scenario)
 

@@ -19,6 +19,7 @@ MESSAGES = [
     (m.ForwardedRead(9, 10, 11, 3, 0x21), 0xED, {"offset": 10, "data_length": 11, "copies": 3, "copy_policy": 0x21}),
     (m.Resync(9, True), 0xE7, {"offset": 1}),
     (m.Resync(9, False), 0xE7, {}),
+    (m.Resync(9, False, True), 0xE7, {"offset": 2}),
     (m.LeaseRequest(0xF1, 9, 5), 0xF1, {"cow_oid": 5}),
     (
         m.ShardRead(9, 10, 11, 2, 0x21, 0x80, 4),

@@ -143,13 +143,14 @@ class Resync(Message):
 
     oid: int
     divergent: bool  # the shards may differ; otherwise some are only missing
+    if_needed: bool = False  # only if the primary knows a reason; older releases take this for ``divergent``
 
     def header(self, epoch: int, id_: int) -> bytes:
-        return _header(self.opcode, epoch, id_, self.oid, offset=int(self.divergent))
+        return _header(self.opcode, epoch, id_, self.oid, offset=2 if self.if_needed else int(self.divergent))
 
     @classmethod
     def of(cls, request: Request) -> Self:
-        return cls(request.oid, bool(request.offset))
+        return cls(request.oid, request.offset == 1, request.offset == 2)
 
 
 @dataclass(slots=True)

@@ -172,6 +172,12 @@ class FakeCluster:
 
         self._do("discard", oid, action, done)
 
+    def submit_fence(self, oid, done, client=None):
+        done(0)  # a change that has failed is never applied later here
+
+    def has_fenced(self, client, oid):
+        return True
+
     def submit_flush(self, vid, done, client=None):
         def action():
             self.syncs += 1

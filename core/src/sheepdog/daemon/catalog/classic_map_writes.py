@@ -30,6 +30,7 @@ from sheepdog.contracts.services import Buffer, Clock, Done, completed
 from sheepdog.daemon.catalog.interface import MapLeaseListener
 from sheepdog.daemon.catalog.map_leases import MapLeases, Party
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, SessionLost, SheepdogError
@@ -50,7 +51,7 @@ Create: TypeAlias = Callable[[int, Answer], None]  # the object whose bytes surr
 
 
 class MapIO(Protocol):
-    """The two gateway requests that this module sends."""
+    """The gateway requests that this module sends."""
 
     def submit_read(self, oid: int, offset: int, length: int, done: Answer) -> None:
         """Calls ``done(0, buffer)`` with exactly ``length`` bytes."""
@@ -59,6 +60,9 @@ class MapIO(Protocol):
         self, oid: int, offset: int, data: Buffer, done: Answer, *, wanted: Callable[[], bool] | None = None
     ) -> None:
         """Replaces bytes of an existing object on every replica. An attempt is repeated only while ``wanted()``."""
+
+    def submit_fence(self, oid: int, done: Callable[[int], None]) -> None:
+        """Waits until the changes of the object that were sent so far are on every replica, or will never be."""
 
 
 class _Use:
@@ -278,7 +282,9 @@ class ClassicMaps(MapLeaseListener):
         while self._uses.get(vid) is use:
             try:
                 await self._rights.take(vid, Party.CLASSIC_CLIENTS)
-                use.right = self._right(vid)
+                right = self._right(vid)
+                await result_of(self._batcher, partial(self._io.submit_fence, inode_oid(vid)))
+                use.right = right
                 use.flat = await self._is_flat(vid)
                 if not use.right or use.right != self._right(vid):
                     continue  # lost again: a snapshot was made, or this sheep has left and come back

@@ -16,7 +16,7 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.objects.attempts import Done, Operation, Parked, Repeated
+from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.direct_creations import DirectCreations
 from sheepdog.daemon.objects.flushes import Flushes, View
@@ -28,14 +28,14 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import LATE_S, Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE, collect
+from sheepdog.daemon.requests.retries import RETRYABLE, as_of, collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.ids import ATTRIBUTE_BIT, INODE_BIT, LEDGER_BIT, inode_oid, vid_of
+from sheepdog.model.ids import ATTRIBUTE_BIT, INODE_BIT, LEDGER_BIT, inode_oid, is_data, vid_of
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
@@ -203,6 +203,17 @@ class Gateway:
         """All acknowledged writes to the volume are on stable storage (except under ``-n``). EIO: some may be lost."""
         self.flushes.flush(vid, done, client=client)
 
+    def submit_fence(self, oid: int, done: Callable[[int], None], client: Client | None = None) -> None:
+        """Each change of the object that any sheep has sent so far is at all its nodes, or will never be applied.
+
+        :param client: as in ``submit_write``.
+        """
+        _ObjectFence(self, oid, lambda result, _: done(result), client).start()
+
+    def has_fenced(self, client: Client, oid: int) -> bool:
+        """Whether the client's last fence was one of this object, and in this epoch."""
+        return client.fenced_object == (oid, self.state.epoch)
+
     def attempt(self, change: _Submitted) -> None:
         """The change joins the batch."""
         if change.is_first:
@@ -328,15 +339,8 @@ class Gateway:
             self.drains.append(drain)
             await drain.event.wait()
         if (inode := inode_oid(vid)) in self.unanswered:
-            # A new connection ends the old one at the primary, and the resync waits for what has arrived over that.
-            await result_of(self._batcher, partial(self._resync, inode))
-
-    def _resync(self, oid: int, done: Callable[[int], None]) -> None:
-        def ended(result: int, _: object) -> None:
-            self.unanswered.discard(oid)
-            done(result)
-
-        Repeated(self.parked, partial(self.primary.resync, oid, self.placer), ended).start()
+            await result_of(self._batcher, partial(self.submit_fence, inode))
+            self.unanswered.discard(inode)
 
     async def fence(self, vid: int) -> None:
         """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
@@ -382,7 +386,7 @@ class _Submitted(Operation):
     """A write, creation, removal or discard, from its submission to its final result."""
 
     placement: Placement  # of the present attempt
-    epoch: int  # in which that began
+    epoch = 0  # in which that began
     source = 0
     fresh = False  # a creation of data and zeros, which no map names yet
     length = 0
@@ -469,6 +473,17 @@ class _Submitted(Operation):
             self.ended(self.epoch, Result.NETWORK_ERROR, None)
 
     def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
+        if result in RETRYABLE and self._may_outlive_lease():
+            self.gateway.submit_fence(self.oid, lambda _: self._report(result, data))
+        else:
+            self._report(result, data)
+
+    def _may_outlive_lease(self) -> bool:
+        """Whether the change needs the map lease and may have been sent. The lease can pass on once it has ended."""
+        plain = self.opcode == FORWARD_WRITE and is_data(self.oid)
+        return bool(self.epoch) and self.client is not None and not plain and self.gateway.state.serving
+
+    def _report(self, result: int, data: Any) -> None:  # Any: as in Operation
         gateway, oid = self.gateway, self.oid
         if (count := gateway.in_flight.pop(oid)) > 1:
             gateway.in_flight[oid] = count - 1
@@ -480,6 +495,46 @@ class _Submitted(Operation):
                     drain.ended(oid)
             gateway.drains = [drain for drain in gateway.drains if drain.left]
         Operation.finish(self, result, data)
+
+
+class _ObjectFence(Operation):
+    """The primary drains its connections, lets the object's changes end, and resyncs the object if one has failed."""
+
+    def __init__(self, gateway: Gateway, oid: int, done: Done, client: Client | None) -> None:
+        self.parked = gateway.parked
+        self.gateway = gateway
+        self.oid = oid
+        self.done = done
+        self.client = client
+
+    def start(self) -> None:
+        gateway = self.gateway
+        if not gateway.state.serving:
+            self.parked.add(self)
+            return
+        self.epoch = gateway.state.epoch
+        primary = gateway.placer.placement(self.oid).primary
+        if primary is None:
+            self.finish(Result.HALT, None)
+        else:
+            gateway.fences.ask(Client(), primary, self._drained)  # the client still needs its own for its data
+
+    def wanted(self) -> bool:
+        return self.client is None or self.client.may_wait()
+
+    def _drained(self, result: int) -> None:
+        gateway = self.gateway
+        if result := as_of(self.epoch, gateway.state.epoch, result):
+            self.ended(self.epoch, result, None)
+        else:
+            gateway.primary.resync(self.oid, gateway.placer, self._resynced, if_needed=True)
+
+    def _resynced(self, result: int) -> None:
+        # If the resync fails for a lasting cause, all nodes have marked the object, and read it from its primary.
+        result = as_of(self.epoch, self.gateway.state.epoch, result if result in RETRYABLE else 0)
+        if not result and self.client is not None:
+            self.client.fenced_object = self.oid, self.epoch
+        self.ended(self.epoch, result, None)
 
 
 class _Decref(Operation):

@@ -356,10 +356,11 @@ class PeerRequests:
             self._gateway.changes.references.decref(ref.oid, ref.generation, ref.count, placement, done)
 
     def _resync(self, _: ClientConnection, request: Request, respond: Done) -> None:
-        if messages.Resync.of(request).divergent:
+        resync = messages.Resync.of(request)
+        if resync.divergent:
             self._unsettled.oids[request.oid] = None
             self._unsettled.remarked.add(request.oid)
-        self._gateway.primary.settle(request.oid, lambda result: respond(result, None))
+        self._gateway.primary.settle(request.oid, lambda result: respond(result, None), if_needed=resync.if_needed)
 
     def _grant_lease(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         lease, lessee = messages.LeaseRequest.of(request), self._fences.sender(connection)

@@ -299,21 +299,31 @@ class Primary:
                 message = ShardRemoval(oid, index, placement.policy, self.unsettled.low_water)
                 next(links).request(message, self._state.epoch, lambda said: fan.answered(Response(gone(said.result))))
 
-    def settle(self, oid: int, done: Done) -> None:
-        """All nodes have the same version of the object (see ``recovery.settle``)."""
-        mender = self.recovery.mender
-        if mender is None:
-            done(Result.OLD_NODE_VER)
-        else:
-            self.queues.enter(oid, partial(mender.settle, oid), done)
+    def settle(self, oid: int, done: Done, *, if_needed: bool = False) -> None:
+        """The object's changes have ended, and all nodes have the same version of it (see ``recovery.settle``).
 
-    def resync(self, oid: int, placer: Placer, done: Done) -> None:
+        :param if_needed: the versions are compared only if a change has failed, or the epoch is not clean yet.
+        """
+
+        def start(finish: Done) -> None:
+            mender = self.recovery.mender
+            if if_needed and not self.recovery.must_mend(oid):
+                finish(0)
+            elif mender is None:
+                finish(Result.OLD_NODE_VER)
+            else:
+                mender.settle(oid, finish)
+
+        self.queues.enter(oid, start, done)
+
+    def resync(self, oid: int, placer: Placer, done: Done, *, if_needed: bool = False) -> None:
         """As ``settle``, at whichever sheep is the primary of the object."""
         link = placer.placement(oid).primary_link
         if link is None:
-            self.settle(oid, done)
+            self.settle(oid, done, if_needed=if_needed)
         else:
-            link.request(Resync(oid, False), self._state.epoch, lambda response: done(response.result), patient=True)
+            message = Resync(oid, False, if_needed)
+            link.request(message, self._state.epoch, lambda response: done(response.result), patient=True)
 
     def tick(self) -> None:
         """Sends the low-water mark to the nodes that no later change has told it, and asks those that may be behind."""

@@ -25,7 +25,7 @@ def client_gone() -> TransportError:
 class Client:
     """Whoever asks for changes and may go away: a client's connection, or a volume that a front end has open."""
 
-    __slots__ = ("fenced", "host", "open", "patient")
+    __slots__ = ("fenced", "fenced_object", "host", "open", "patient")
 
     def __init__(self) -> None:
         self.open = True
@@ -34,6 +34,8 @@ class Client:
         """Its IP address, which attachments are checked against; empty on the host of this sheep."""
         self.fenced: set[NodeId] = set()
         """Primaries at which everything that was sent before we came has arrived, or never will."""
+        self.fenced_object = 0, 0
+        """The oid and the epoch of its last ``Gateway.submit_fence``."""
 
     def is_open(self) -> bool:
         """Whether it is still there."""

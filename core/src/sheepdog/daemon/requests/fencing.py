@@ -14,6 +14,9 @@ make sure that it is never applied, for the primary alone decides when it reads 
   mark is in its lane already and is applied before the new client's changes; a connection over which no mark comes
   within ``FENCE_S`` is ended, so that what is under way on it will not arrive.
 
+That orders the changes of one object. A discard also frees objects through the block map, whose primary may be another
+sheep. ``Gateway.submit_fence`` orders such a change before the later writes to the object.
+
 A fence costs one round trip and holds for the life of the client's connection. Several that are asked for at once share
 a round. In the usual case nothing is ended and no clock matters.
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import anyio
 
 from sheepdog.daemon.requests.client import Client, Clients
 from sheepdog.daemon.requests.retries import collect
+from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.creations import SMALL_BYTES, Creations
 from sheepdog.daemon.volume_io.device_state import DeviceState
 from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
@@ -20,7 +21,22 @@ from sheepdog.wire.results import Result
 ChangeStored: TypeAlias = Callable[[int], None]
 """Told the result code of one map change; READONLY: it does not count, begin again."""
 
-_Queued: TypeAlias = tuple[int, int, ChangeStored, Client]  # new owner, under which vid, whom to tell, for whom
+
+class _Queued(NamedTuple):
+    owner: int
+    vid: int  # of the inode that is to get the entry
+    stored: ChangeStored
+    client: Client
+    in_time: Callable[[], bool] = always
+
+    @property
+    def batch(self) -> Client | str:
+        """Changes with the same value may share a write.
+
+        A write serves one host, so that the attachments allow or forbid all of it. It is repeated while any of its
+        clients waits, so a client's removals share it with no other client.
+        """
+        return self.client.host if self.owner else self.client
 
 
 class MapWrites:
@@ -41,12 +57,22 @@ class MapWrites:
         if length <= SMALL_BYTES and self._device.control.thin():  # only there do distant entries share a write
             self._creations.began(index)
 
-    def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
+    def change(
+        self,
+        index: int,
+        owner: int,
+        vid: int,
+        stored: ChangeStored,
+        client: Client,
+        in_time: Callable[[], bool] = always,
+    ) -> None:
         """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``.
 
         What becomes ready while changes are being stored shares the next write.
+
+        :param in_time: whether the change may still be made when its turn has come.
         """
-        self._queued[index] = (owner, vid, stored, client)
+        self._queued[index] = _Queued(owner, vid, stored, client, in_time)
         self._device.changing.add(index)
         self._creations.ended(index)
         if not self.storing:
@@ -55,7 +81,7 @@ class MapWrites:
     def change_all(self, owners: Mapping[int, int], stored: Callable[[int, int], None], client: Client) -> None:
         """As ``change`` for each index, which are stored together; ``stored(index, result)``."""
         for index, owner in owners.items():
-            self._queued[index] = (owner, self._device.vid, partial(stored, index), client)
+            self._queued[index] = _Queued(owner, self._device.vid, partial(stored, index), client)
         self._device.changing.update(owners)
         if not self.storing:
             self._store()
@@ -71,16 +97,15 @@ class MapWrites:
         device = self._device
         self.storing = True
         while self._queued:
-            # One write serves one host, so that the attachments allow or forbid all of it.
-            host = next(iter(self._queued.values()))[3].host
-            queued = {index: entry for index, entry in self._queued.items() if entry[3].host == host}
+            batch = next(iter(self._queued.values())).batch
+            queued = {index: entry for index, entry in self._queued.items() if entry.batch == batch}
             self._queued = {index: entry for index, entry in self._queued.items() if index not in queued}
             changes: dict[int, int] = {}
             clients: dict[Client, None] = {}
-            for index, (owner, vid, stored, client) in queued.items():
+            for index, (owner, vid, stored, client, in_time) in queued.items():
                 # Once a snapshot is being made nothing may reach the old map: what is freed there would be removed,
                 # though the copy of the map that is made now names it.
-                if vid == device.vid and not device.frozen:
+                if vid == device.vid and not device.frozen and in_time():
                     changes[index] = owner
                     clients[client] = None
                 else:
@@ -131,10 +156,10 @@ class MapWrites:
         if not late:
             for index, result in results.items():
                 if not result:
-                    self._set_owner(index, queued[index][0])
+                    self._set_owner(index, queued[index].owner)
         device.changing.difference_update(results)
         for index, result in results.items():
-            queued[index][2](Result.READONLY if late and not result else result)
+            queued[index].stored(Result.READONLY if late and not result else result)
         self._store_soon()
 
     def _set_owner(self, index: int, owner: int) -> None:

@@ -81,6 +81,12 @@ class ObjectIO(Protocol):
         NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
         """
 
+    def submit_fence(self, oid: int, done: ChangeDone, client: Client | None = None) -> None:
+        """Each change of the object that any sheep has sent so far is at all its nodes, or will never be applied."""
+
+    def has_fenced(self, client: Client, oid: int) -> bool:
+        """Whether the client's last fence was one of this object, and in this epoch."""
+
     def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
         """Every acknowledged write to the volume is on stable storage at all replicas."""
 
@@ -96,6 +102,14 @@ async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes
 
     data: Buffer = await completed(start)
     return data
+
+
+async def fence_object(io: ObjectIO, oid: int) -> None:
+    """As ``ObjectIO.submit_fence``.
+
+    :raises SheepdogError: the object's primary cannot be reached.
+    """
+    await completed(lambda done: io.submit_fence(oid, lambda result: done(error_of(result), None)))
 
 
 def error_of(result: int) -> SheepdogError | None:

@@ -83,10 +83,14 @@ class Waiting:
         """One attempt."""
         raise AssertionError("a request says how it starts")
 
+    def in_time(self) -> bool:
+        """Whether the next step may begin. That of a late change may only if its client is known to be waiting for it:
+        otherwise it could overwrite what that client has written through another sheep since."""
+        return self.device.now() - self.arrived < LATE_S or self.client.may_resume()
+
     def resume(self) -> None:
-        """Starts after a wait. A late change starts only if its client is known to be waiting for it: otherwise it
-        could overwrite what that client has written through another sheep since."""
-        if self.device.now() - self.arrived < LATE_S or self.client.may_resume():
+        """Starts after a wait."""
+        if self.in_time():
             self.start()
         elif self.client.open and self.client.patient:
             self.device.reloads.wait(self, LATE_S / 10)
@@ -272,6 +276,9 @@ class Write(Part):
         owner = self.owner = device.owners[index]
         self.exact = device.exact
         if owner == vid:
+            if not self.exact and not device.io.has_fenced(self.client, inode_oid(vid)):
+                self._fence(self.resume)
+                return
             written = self._written
         elif not device.exact:
             device.lease.wait(self)
@@ -315,11 +322,19 @@ class Write(Part):
     def _verify(self) -> None:
         """The write has ended if the inode names the object that it wrote to; else it starts again."""
         device = self.device
-        if device.map.frees:
-            device.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._verified)
-            device.lease.try_soon()
-        else:
+        inode = inode_oid(self.vid)
+        if not device.map.frees:
             device.lease.wait(self)  # and is written once more
+        elif not device.io.has_fenced(self.client, inode):
+            self._fence(self._verify)
+        else:
+            device.io.submit_read(inode, map_offset(self.index), MAP_ENTRY_BYTES, self._verified)
+            device.lease.try_soon()
+
+    def _fence(self, then: Callable[[], None]) -> None:
+        """Waits for the map changes of other gateways. One may free the object for a request that was given up."""
+        inode = inode_oid(self.vid)
+        self.device.io.submit_fence(inode, lambda result: self.failed(result) if result else then(), self.client)
 
     def _verified(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if not result and int.from_bytes(data, "little") == self.vid:
@@ -455,7 +470,7 @@ class Free(Part):
             self.done(None, None)
             return
         device.busy[index] = []
-        device.writes.change(index, 0, self.vid, self._stored, self.client)
+        device.writes.change(index, 0, self.vid, self._stored, self.client, self.in_time)
 
     def _stored(self, result: int) -> None:
         device = self.device
