@@ -101,8 +101,7 @@ def test_roaming_guest(policy, seed):
         async with trio.open_nursery() as nursery:
             roamer = Roamer(simulation, nursery)
             await roamer.run()
-        await trio.sleep(5)
-        await simulation.settled()
+        await simulation.idle()
         roamer.verifier.history.settle(roamer.verifier.history.now())
         for node in simulation.nodes:
             guest = await Guest.open(node)
