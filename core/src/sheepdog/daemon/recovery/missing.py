@@ -24,6 +24,7 @@ from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -38,7 +39,7 @@ logger = logging.getLogger(__name__)
 COMPARE_BYTES_MIN = 64 << 10  # from here on asking for a digest is cheaper than fetching what we may have already
 
 # After these the shard is still to be recovered: forgotten, it would be short of a copy that everybody believes in.
-_AGAIN = frozenset(map(int, (Result.NETWORK_ERROR, Result.OLD_NODE_VER, Result.NEW_NODE_VER, Result.NO_SPACE)))
+_AGAIN = RETRYABLE | {Result.NO_SPACE}
 
 Fetched: TypeAlias = Callable[[int], None]
 
