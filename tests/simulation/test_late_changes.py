@@ -1,5 +1,7 @@
 """A guest gives up on a change and continues through another node. Wherever the change has waited, it stays dropped."""
 
+import itertools
+
 import pytest
 import trio
 
@@ -8,12 +10,14 @@ from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.discards import _Discard
 from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.requests.fencing import Fences
+from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
 from sheepdog.daemon.volume_io.map_writes import MapWrites
 from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.simulation import simulate
+from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
 
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
@@ -177,6 +181,36 @@ def test_discard_that_frees_its_object_late(monkeypatch, length, owner, name, su
         await (stays or await Guest.open(third)).write(at, NEW)
 
         assert await all_read(simulation, at) == {NEW}
+
+    simulate(1, scenario)
+
+
+def test_discard_of_a_dead_gateway(monkeypatch):
+    """The map write has reached the map's primary when its gateway dies. The next holder of the lease waits for it."""
+
+    async def scenario(simulation):
+        first, primary, third = await owner_and_next(simulation)
+        at = object_of(third, first)
+        with monkeypatch.context() as patch:
+            held = []
+            patch.setattr(PeerPool, "broadcast", lambda *arguments, **_: held.append(arguments))
+            give_up_discard(first, at, MiB)
+            await trio.sleep(0.5)
+        await next(node for node in simulation.nodes if node.sheep is first.sheep).kill()
+        await simulation.until(lambda: len(third.sheep.state.ring.nodes) == 2, "the new epoch")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail_later, primary, held)
+            await (await Guest.open(third)).write(at, NEW)
+        await trio.sleep(5 * DELAY_S)
+
+        assert {await (await Guest.open(node)).read(at) for node in (primary, third)} == {NEW}
+
+    async def fail_later(primary, held):
+        await trio.sleep(DELAY_S)
+        with primary.sheep.batcher:
+            for _, links, _, messages in held:
+                for _, (_, answered) in itertools.product(links, messages):
+                    answered(Response(Result.NETWORK_ERROR))
 
     simulate(1, scenario)
 

@@ -175,6 +175,8 @@ class FakeCluster:
     def submit_fence(self, oid, done, client=None):
         done(0)  # a change that has failed is never applied later here
 
+    submit_resync = submit_fence
+
     def has_fenced(self, client, oid):
         return True
 

@@ -61,8 +61,8 @@ class MapIO(Protocol):
     ) -> None:
         """Replaces bytes of an existing object on every replica. An attempt is repeated only while ``wanted()``."""
 
-    def submit_fence(self, oid: int, done: Callable[[int], None]) -> None:
-        """Waits until the changes of the object that were sent so far are on every replica, or will never be."""
+    def submit_resync(self, oid: int, done: Callable[[int], None]) -> None:
+        """Waits until the changes that have reached the object's primary are on every replica."""
 
 
 class _Use:
@@ -283,7 +283,7 @@ class ClassicMaps(MapLeaseListener):
             try:
                 await self._rights.take(vid, Party.CLASSIC_CLIENTS)
                 right = self._right(vid)
-                await result_of(self._batcher, partial(self._io.submit_fence, inode_oid(vid)))
+                await result_of(self._batcher, partial(self._io.submit_resync, inode_oid(vid)))
                 use.right = right
                 use.flat = await self._is_flat(vid)
                 if not use.right or use.right != self._right(vid):

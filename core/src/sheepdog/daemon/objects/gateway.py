@@ -208,7 +208,11 @@ class Gateway:
 
         :param client: as in ``submit_write``.
         """
-        _ObjectFence(self, oid, lambda result, _: done(result), client).start()
+        _ObjectFence(self, oid, lambda result, _: done(result), client, drains=True).start()
+
+    def submit_resync(self, oid: int, done: Callable[[int], None]) -> None:
+        """As ``submit_fence``, for the changes that have reached the object's primary. It ends no connection."""
+        _ObjectFence(self, oid, lambda result, _: done(result), None, drains=False).start()
 
     def has_fenced(self, client: Client, oid: int) -> bool:
         """Whether the client's last fence was one of this object, and in this epoch."""
@@ -481,7 +485,7 @@ class _Submitted(Operation):
     def _may_outlive_lease(self) -> bool:
         """Whether the change needs the map lease and may have been sent. The lease can pass on once it has ended."""
         plain = self.opcode == FORWARD_WRITE and is_data(self.oid)
-        return bool(self.epoch) and self.client is not None and not plain and self.gateway.state.serving
+        return bool(self.epoch) and self.client is not None and not plain
 
     def _report(self, result: int, data: Any) -> None:  # Any: as in Operation
         gateway, oid = self.gateway, self.oid
@@ -500,12 +504,13 @@ class _Submitted(Operation):
 class _ObjectFence(Operation):
     """The primary drains its connections, lets the object's changes end, and resyncs the object if one has failed."""
 
-    def __init__(self, gateway: Gateway, oid: int, done: Done, client: Client | None) -> None:
+    def __init__(self, gateway: Gateway, oid: int, done: Done, client: Client | None, *, drains: bool) -> None:
         self.parked = gateway.parked
         self.gateway = gateway
         self.oid = oid
         self.done = done
         self.client = client
+        self.drains = drains
 
     def start(self) -> None:
         gateway = self.gateway
@@ -516,8 +521,10 @@ class _ObjectFence(Operation):
         primary = gateway.placer.placement(self.oid).primary
         if primary is None:
             self.finish(Result.HALT, None)
-        else:
+        elif self.drains:
             gateway.fences.ask(Client(), primary, self._drained)  # the client still needs its own for its data
+        else:
+            self._drained(0)
 
     def wanted(self) -> bool:
         return self.client is None or self.client.may_wait()

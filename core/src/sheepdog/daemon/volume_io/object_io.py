@@ -84,6 +84,9 @@ class ObjectIO(Protocol):
     def submit_fence(self, oid: int, done: ChangeDone, client: Client | None = None) -> None:
         """Each change of the object that any sheep has sent so far is at all its nodes, or will never be applied."""
 
+    def submit_resync(self, oid: int, done: ChangeDone) -> None:
+        """As ``submit_fence``, for the changes that have reached the object's primary."""
+
     def has_fenced(self, client: Client, oid: int) -> bool:
         """Whether the client's last fence was one of this object, and in this epoch."""
 
@@ -104,12 +107,12 @@ async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes
     return data
 
 
-async def fence_object(io: ObjectIO, oid: int) -> None:
-    """As ``ObjectIO.submit_fence``.
+async def resync_object(io: ObjectIO, oid: int) -> None:
+    """As ``ObjectIO.submit_resync``.
 
     :raises SheepdogError: the object's primary cannot be reached.
     """
-    await completed(lambda done: io.submit_fence(oid, lambda result: done(error_of(result), None)))
+    await completed(lambda done: io.submit_resync(oid, lambda result: done(error_of(result), None)))
 
 
 def error_of(result: int) -> SheepdogError | None:

@@ -17,7 +17,7 @@ from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.volume_io.block_map import FlatMap
 from sheepdog.daemon.volume_io.device_state import UNKNOWN, DeviceState, Resumable, start_waiting
 from sheepdog.daemon.volume_io.map_writes import MapWrites
-from sheepdog.daemon.volume_io.object_io import ObjectIO, fence_object, read_object
+from sheepdog.daemon.volume_io.object_io import ObjectIO, read_object, resync_object
 from sheepdog.daemon.volume_io.tree_map import TreeMap, load_map
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiLocked, VdiNotFound
 from sheepdog.model.ids import inode_oid
@@ -173,7 +173,8 @@ class Reloads:
         self._writes.touched, doubts = {}, self._writes.doubts
         try:
             if lease and lease != device.exact:
-                await fence_object(device.io, inode_oid(vid))  # a map write that was given up may still be under way
+                # The last holder of the lease may have left the cluster in the middle of a map write.
+                await resync_object(device.io, inode_oid(vid))
             header = await read_header(device.io, vid)
             map_ = loaded = await load_map(device.io, header, thin=device.control.thin())
             # no await from here on
