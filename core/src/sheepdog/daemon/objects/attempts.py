@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.requests.retries import RETRYABLE, Retries
 from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import SheepState, always
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.results import Result
 
@@ -138,14 +138,25 @@ class Operation:
 
 
 class Repeated(Operation):
-    """Repeats ``attempt(done)`` while this sheep serves, until it has a final result."""
+    """Repeats ``attempt(done)`` while this sheep serves, until it has a final result or is no longer ``wanted()``."""
 
-    oid = 0
-
-    def __init__(self, parked: Parked, attempt: Callable[[Callable[[int], None]], None], done: Done) -> None:
+    def __init__(
+        self,
+        parked: Parked,
+        attempt: Callable[[Callable[[int], None]], None],
+        done: Done,
+        *,
+        oid: int = 0,
+        wanted: Callable[[], bool] = always,
+    ) -> None:
         self.parked = parked
+        self.oid = oid
         self.done = done
         self._attempt = attempt
+        self._wanted = wanted
+
+    def wanted(self) -> bool:
+        return self._wanted()
 
     def start(self) -> None:
         state = self.parked.state

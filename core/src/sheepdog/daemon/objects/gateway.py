@@ -21,6 +21,7 @@ from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.direct_creations import DirectCreations
 from sheepdog.daemon.objects.flushes import Flushes, View
 from sheepdog.daemon.objects.leases import Leases
+from sheepdog.daemon.objects.object_fences import ObjectFences
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, OrderedChange, Primary
 from sheepdog.daemon.objects.reads import Read
@@ -28,7 +29,7 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import LATE_S, Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE, as_of, collect
+from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.unexpected import failure_result
@@ -75,6 +76,7 @@ class Gateway:
         self.parked = Parked(state, batcher, clock)
         self.flushes = Flushes(self.parked, placer, peers, primary)
         self._direct = DirectCreations(state, primary, peers, clock)
+        self._object_fences = ObjectFences(self.parked, placer, primary, fences)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
         self.unanswered: set[int] = set()  # inodes with a change that was given up, and that its primary may still make
@@ -208,11 +210,11 @@ class Gateway:
 
         :param client: as in ``submit_write``.
         """
-        _ObjectFence(self, oid, lambda result, _: done(result), client, drains=True).start()
+        self._object_fences.fence(oid, done, client)
 
     def submit_resync(self, oid: int, done: Callable[[int], None]) -> None:
         """As ``submit_fence``, for the changes that have reached the object's primary. It ends no connection."""
-        _ObjectFence(self, oid, lambda result, _: done(result), None, drains=False).start()
+        self._object_fences.resync(oid, done)
 
     def has_fenced(self, client: Client, oid: int) -> bool:
         """Whether the client's last fence was one of this object, and in this epoch."""
@@ -499,49 +501,6 @@ class _Submitted(Operation):
                     drain.ended(oid)
             gateway.drains = [drain for drain in gateway.drains if drain.left]
         Operation.finish(self, result, data)
-
-
-class _ObjectFence(Operation):
-    """The primary drains its connections, lets the object's changes end, and resyncs the object if one has failed."""
-
-    def __init__(self, gateway: Gateway, oid: int, done: Done, client: Client | None, *, drains: bool) -> None:
-        self.parked = gateway.parked
-        self.gateway = gateway
-        self.oid = oid
-        self.done = done
-        self.client = client
-        self.drains = drains
-
-    def start(self) -> None:
-        gateway = self.gateway
-        if not gateway.state.serving:
-            self.parked.add(self)
-            return
-        self.epoch = gateway.state.epoch
-        primary = gateway.placer.placement(self.oid).primary
-        if primary is None:
-            self.finish(Result.HALT, None)
-        elif self.drains:
-            gateway.fences.ask(Client(), primary, self._drained)  # the client still needs its own for its data
-        else:
-            self._drained(0)
-
-    def wanted(self) -> bool:
-        return self.client is None or self.client.may_wait()
-
-    def _drained(self, result: int) -> None:
-        gateway = self.gateway
-        if result := as_of(self.epoch, gateway.state.epoch, result):
-            self.ended(self.epoch, result, None)
-        else:
-            gateway.primary.resync(self.oid, gateway.placer, self._resynced, if_needed=True)
-
-    def _resynced(self, result: int) -> None:
-        # If the resync fails for a lasting cause, all nodes have marked the object, and read it from its primary.
-        result = as_of(self.epoch, self.gateway.state.epoch, result if result in RETRYABLE else 0)
-        if not result and self.client is not None:
-            self.client.fenced_object = self.oid, self.epoch
-        self.ended(self.epoch, result, None)
 
 
 class _Decref(Operation):
