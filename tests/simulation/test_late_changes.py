@@ -8,6 +8,8 @@ import trio
 from sheepdog.daemon.cluster.barrier import PATIENCE_S
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.discards import _Discard
+from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
@@ -16,6 +18,7 @@ from sheepdog.daemon.volume_io.map_writes import MapWrites
 from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
@@ -148,6 +151,13 @@ def give_up_discard(guest, offset, length):
     guest.volume.stop_waiting()
 
 
+async def create_as_classic_client(simulation, node, vid, offset):
+    client = simulation.client("classic")
+    client.gateway = simulation.nodes.index(node)
+    await client.create(data_oid(vid, offset // MiB), NEW)
+    await client.write(inode_oid(vid), map_offset(offset // MiB), vid.to_bytes(MAP_ENTRY_BYTES, "little"))
+
+
 async def all_read(simulation, offset):
     """What each node reads there after everything has ended."""
     await trio.sleep(5 * DELAY_S)
@@ -185,22 +195,31 @@ def test_discard_that_frees_its_object_late(monkeypatch, length, owner, name, su
     simulate(1, scenario)
 
 
-def test_discard_of_a_dead_gateway(monkeypatch):
-    """The map write has reached the map's primary when its gateway dies. The next holder of the lease waits for it."""
+@pytest.mark.parametrize("successor", ["a new connection", "an open connection", "a classic client"])
+def test_discard_of_a_dead_gateway(monkeypatch, successor):
+    """The map write has reached the map's primary when its gateway dies. The guest's next write waits for it."""
 
     async def scenario(simulation):
         first, primary, third = await owner_and_next(simulation)
-        at = object_of(third, first)
+        at, vid = object_of(third, first), first.volume.info.vid
+        if successor == "an open connection":  # it has fenced the map, but its write ends in the next epoch
+            other = await Guest.open(third)
+            await other.write(at, OLD)
         with monkeypatch.context() as patch:
             held = []
             patch.setattr(PeerPool, "broadcast", lambda *arguments, **_: held.append(arguments))
             give_up_discard(first, at, MiB)
             await trio.sleep(0.5)
         await next(node for node in simulation.nodes if node.sheep is first.sheep).kill()
-        await simulation.until(lambda: len(third.sheep.state.ring.nodes) == 2, "the new epoch")
         async with trio.open_nursery() as nursery:
+            if successor == "an open connection":
+                nursery.start_soon(other.write, at, NEW)
+            await simulation.until(lambda: len(third.sheep.state.ring.nodes) == 2, "the new epoch")
             nursery.start_soon(fail_later, primary, held)
-            await (await Guest.open(third)).write(at, NEW)
+            if successor == "a new connection":
+                await (await Guest.open(third)).write(at, NEW)
+            elif successor == "a classic client":
+                await create_as_classic_client(simulation, third, vid, at)
         await trio.sleep(5 * DELAY_S)
 
         assert {await (await Guest.open(node)).read(at) for node in (primary, third)} == {NEW}
@@ -211,6 +230,41 @@ def test_discard_of_a_dead_gateway(monkeypatch):
             for _, links, _, messages in held:
                 for _, (_, answered) in itertools.product(links, messages):
                     answered(Response(Result.NETWORK_ERROR))
+
+    simulate(1, scenario)
+
+
+def test_classic_client_waits_for_a_resync_that_succeeds(monkeypatch):
+    """Its gateway gets the map lease, and the first resync of the map runs out of retries."""
+
+    async def scenario(simulation):
+        first, _, third = await owner_and_next(simulation)
+        resync, events = Gateway.submit_resync, []
+
+        def fail_once(gateway, oid, done):
+            events.append("resync")
+            resync(gateway, oid, lambda result: done(result if len(events) > 1 else Result.EIO))
+
+        monkeypatch.setattr(Gateway, "submit_resync", fail_once)
+        await create_as_classic_client(simulation, third, first.volume.info.vid, LAST * MiB)
+
+        assert events == ["resync", "resync"] and await first.read(LAST * MiB) == NEW
+
+    simulate(1, scenario)
+
+
+def test_writes_without_the_lease_share_a_fence(monkeypatch):
+    """The first writes of a connection need one fence of the map, however many are in flight."""
+
+    async def scenario(simulation):
+        _, _, third = await owner_and_next(simulation)
+        other, resync, fences = await Guest.open(third), Primary.resync, []
+        monkeypatch.setattr(Primary, "resync", lambda *args, **options: fences.append(resync(*args, **options)))
+        async with trio.open_nursery() as nursery:
+            for index in range(LAST):
+                nursery.start_soon(other.write, index * MiB, NEW)
+
+        assert len(fences) == 1
 
     simulate(1, scenario)
 

@@ -283,7 +283,9 @@ class ClassicMaps(MapLeaseListener):
             try:
                 await self._rights.take(vid, Party.CLASSIC_CLIENTS)
                 right = self._right(vid)
-                await result_of(self._batcher, partial(self._io.submit_resync, inode_oid(vid)))
+                result = await result_of(self._batcher, partial(self._io.submit_resync, inode_oid(vid)))
+                if result not in (Result.SUCCESS, Result.HALT):  # HALT: no node stores data, and the requests get that
+                    raise ClusterUnavailable(f"the resync of its block map ended with result 0x{result:02x}")
                 use.right = right
                 use.flat = await self._is_flat(vid)
                 if not use.right or use.right != self._right(vid):
