@@ -1,8 +1,11 @@
 """What a guest gave up on one sheep is not done after what it did through another one, however the network holds it."""
 
+from functools import partial
+
 import pytest
 import trio
 
+from sheepdog.daemon.requests.fencing import FENCE_S, FENCE_S_MAX
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
@@ -12,6 +15,7 @@ from .cases import slow_except
 
 COPIES = 2
 OLD, NEW = b"old" * 512, b"new" * 512
+LARGE = b"x" * (512 << 10)
 
 
 async def cut(simulation, gateway, primary):
@@ -105,6 +109,52 @@ def test_a_fence_ends_no_connection_when_all_is_well():
         await simulation.idle()
 
     simulate(1, scenario)
+
+
+@pytest.mark.parametrize(("transfer_s", "survives"), [(3 * FENCE_S, True), (2 * FENCE_S_MAX, False)])
+def test_fence_behind_a_slow_transfer(transfer_s, survives):
+    """A new client does not make a large write on a slow link start again, unless it would wait for too long."""
+
+    async def scenario(simulation):
+        await simulation.start(4)
+        await simulation.format(copies=COPIES, shift=20)
+        first, second = simulation.client("first"), simulation.client("second")
+        oid = data_oid(await first.create_volume("disk", 1 << 20), 0)
+        await first.create(oid)
+        replicas = list(simulation.copies_of(oid, COPIES))
+        primary = simulation.nodes[replicas[0]]
+        gateway = next(node for node in simulation.nodes if node.number not in replicas)
+        first.gateway, second.gateway = gateway.number, primary.number
+        first.move()
+        await first.write(oid, 0, OLD)
+        slow = next(one for one, node in primary.sheep.fences.incoming.items() if node == gateway.sheep.state.me.id)
+        throttle(slow.channel.peer, len(LARGE) / transfer_s)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first.write, oid, len(NEW), LARGE)
+            await trio.sleep(0.2)
+            with trio.fail_after(FENCE_S_MAX + 1):
+                await second.write(oid, 0, NEW)
+
+        assert slow.open == survives
+        assert await second.read(oid, 0, len(NEW + LARGE)) == NEW + LARGE
+
+    simulate(1, scenario)
+
+
+def throttle(channel, bytes_per_s):
+    """From now on the channel sends at this rate."""
+    write, free_at = channel.write, 0.0
+
+    def slowly(buffers):
+        nonlocal free_at
+        data, now = b"".join(buffers), trio.current_time()
+        for at in range(0, len(data), 4096):
+            piece = data[at : at + 4096]
+            free_at = max(free_at, now) + len(piece) / bytes_per_s
+            channel.network.timers.after(free_at - now, partial(write, [piece]))
+
+    channel.write = slowly
 
 
 def connections(simulation):

@@ -120,6 +120,7 @@ class ClientConnection(Client):
         "channel",
         "decoder",
         "get_buffer",
+        "heard",
         "number",
         "restricted",
     )  # fmt: skip
@@ -140,6 +141,7 @@ class ClientConnection(Client):
         self._write_now = channel.write_now if type(channel) is TcpChannel else None
         self._limited = True  # by what is in flight; not for other sheep
         self.applied: AppliedLog = deque()
+        self.heard = False  # whether bytes have arrived since ``Fences`` last looked
         self._server = server
         self._batcher = server.batcher
         self._first: First | None = None
@@ -153,6 +155,7 @@ class ClientConnection(Client):
     def buffer_updated(self, count: int) -> None:
         if not self.open:
             return
+        self.heard = True
         self._batcher.begin()
         try:
             try:

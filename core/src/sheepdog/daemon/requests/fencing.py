@@ -11,8 +11,9 @@ make sure that it is never applied, for the primary alone decides when it reads 
   network still holds of an older connection is dead before anything comes over the new one.
 * Before the first change that comes over a client's connection goes to a primary, the gateway has that primary make a
   *fence*: from every sheep that is connected to it, it asks for a mark over that connection. What arrives before the
-  mark is in its lane already and is applied before the new client's changes; a connection over which no mark comes
-  within ``FENCE_S`` is ended, so that what is under way on it will not arrive.
+  mark is in its lane already and is applied before the new client's changes; a connection that is silent for
+  ``FENCE_S`` instead is ended, so that what is under way on it will not arrive. One that still delivers data gets up to
+  ``FENCE_S_MAX``: on a slow link the mark waits behind large writes, which would otherwise start again for each fence.
 
 That orders the changes of one object. A discard also frees objects through the block map, whose primary may be another
 sheep. ``Gateway.submit_fence`` orders such a change before the later writes to the object.
@@ -30,6 +31,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from struct import Struct
 from typing import TypeAlias
@@ -48,7 +50,8 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-FENCE_S = 2.0  # until a connection that brings no mark is ended
+FENCE_S = 2.0  # until a connection that brings nothing is ended
+FENCE_S_MAX = 20.0  # until one that brings no mark is; less than a gateway waits for the answer (``peers.ANSWER_S``)
 FENCES_MAX = 0xFFFFFFFF
 _NODE = Struct("<16sHxxI")  # who speaks; number of the fence
 
@@ -59,6 +62,15 @@ def hello_request(state: SheepState) -> bytes:
     """The request by which this sheep names itself on a new connection."""
     me = state.me.id
     return Request(HELLO, proto=SHEEP_PROTO_VER, variant=_NODE.pack(me.address, me.port, 0)).pack()
+
+
+@dataclass(slots=True)
+class _Awaited:
+    """The mark of one connection in the present round."""
+
+    deadline: float
+    latest: float  # how far arriving data may move the deadline
+    asked: bool = False
 
 
 class Fences:
@@ -72,10 +84,9 @@ class Fences:
         self.incoming: dict[ClientConnection, NodeId] = {}
         """The connections of other sheep, and who made them."""
         self._number = 0  # of the round under way, or of the last one
-        self._left: dict[ClientConnection, bool] = {}  # those without a mark in this round; whether asked for one
+        self._left: dict[ClientConnection, _Awaited] = {}  # those without a mark in this round
         self._callers: list[Done] = []  # of this round
         self._next: list[Done] = []  # of the next one
-        self._deadline = 0.0
         dispatcher.path(HELLO, self._hello, force=True)
         dispatcher.path(FENCE, lambda connection, request: self.make(partial(connection.reply, request)))
         dispatcher.path(FENCE_ASK, self._mark_asked, force=True)
@@ -145,20 +156,22 @@ class Fences:
     def _begin(self) -> None:
         self._callers, self._next = self._next, []
         self._number = self._number % FENCES_MAX + 1
-        self._deadline = self._clock.monotonic() + FENCE_S
-        self._left = dict.fromkeys(self.incoming, False)
+        now = self._clock.monotonic()
+        self._left = {connection: _Awaited(now + FENCE_S, now + FENCE_S_MAX) for connection in self.incoming}
+        for connection in self._left:
+            connection.heard = False
         self._ask_marks()
         self._advance()
 
     def _ask_marks(self) -> None:
         me = self._state.me.id
         variant = _NODE.pack(me.address, me.port, self._number)
-        for connection in [connection for connection, asked in self._left.items() if not asked]:
+        for connection in [connection for connection, mark in self._left.items() if not mark.asked]:
             member = self._member(self.incoming[connection])
             if member is None:
                 self._end(connection)  # it would be refused anyhow
                 continue
-            self._left[connection] = True
+            self._left[connection].asked = True
             request = Request(FENCE_ASK, epoch=self._state.epoch, variant=variant)
             self._peers.link(member).send(request, partial(self._asked, self._number, connection))
 
@@ -167,8 +180,9 @@ class Fences:
         return next((known.id for known in (*self._state.members, *self._state.ring.nodes) if known.id == node), None)
 
     def _asked(self, number: int, connection: ClientConnection, response: Response) -> None:
-        if response.result and number == self._number and connection in self._left:
-            self._left[connection] = False  # it has not heard: asked again with the next tick
+        if response.result and number == self._number and (mark := self._left.get(connection)):
+            mark.asked = False  # it has not heard: asked again with the next tick
+            mark.latest = mark.deadline  # its data says nothing about a mark
 
     def _mark_asked(self, connection: ClientConnection, request: Request) -> None:
         """A primary wants to hear of us over the connection that our changes come by."""
@@ -206,15 +220,14 @@ class Fences:
         """Ends the connections over which no mark came in time."""
         if not self._left:
             return
-        if now < self._deadline:
-            self._ask_marks()
-            self._advance()
-            return
-        for connection in list(self._left):
-            node = self.incoming.get(connection)
-            if node is not None:
+        for connection, mark in list(self._left.items()):
+            if connection.heard:
+                connection.heard = False
+                mark.deadline = min(now + FENCE_S, mark.latest)
+            if now >= mark.deadline and (node := self.incoming.get(connection)) is not None:
                 logger.warning("node=%s does not answer; not waiting for its earlier requests", node.text)
                 self._end(connection)
+        self._ask_marks()
         self._advance()
 
 
