@@ -15,7 +15,9 @@ from .clock import now
 from .hosts import DATA_PORT, RAFT_PORT, Hosts
 
 DURATION_S = (2.0, 30.0)
-LOSS_PERCENT = 5
+LOSS_PERCENT = 2
+HEAVY_LOSS_PERCENT = 5  # TCP with CUBIC then carries about 1 MB/s, and the large writes of the guests queue for that
+HEAVY_LOSS_LIMIT_S = 60.0
 EVICTION_S = 12.0  # after this long, the cluster has dropped a dead host and has to recover it when it returns
 REJOIN_S = 60.0
 
@@ -121,6 +123,9 @@ FAULTS: dict[str, Fault] = {
     "dataport": Fault(_drop(lambda step: _both_ways(step.victim, port=DATA_PORT))),
     "raftport": Fault(_drop(lambda step: _both_ways(step.victim, port=RAFT_PORT))),
     "loss": Fault(_drop(lambda step: _both_ways(step.victim, percent=LOSS_PERCENT))),
+    "heavyloss": Fault(
+        _drop(lambda step: _both_ways(step.victim, percent=HEAVY_LOSS_PERCENT)), limit_s=HEAVY_LOSS_LIMIT_S
+    ),
     "flap": Fault(_flap),
     "recovery": Fault(_during_recovery, _pair, failures=2),
     "everybody": Fault(_kill_everybody, lambda hosts, _: hosts.all),
