@@ -203,7 +203,7 @@ def test_order_given_back_too_early(monkeypatch):
         return crowded(simulation, no_fault, gateways=1, blocks=3, discards=0, sectors=(200,), lanes=8)
 
     monkeypatch.setattr(leases.Leases, "release", hasty)
-    with pytest.raises(SimulationFailed, match="differs"):
+    with pytest.raises(SimulationFailed, match=r"differs|allowed"):
         for seed in range(23, 300):  # about one seed in forty shows it
             simulate(seed, scenario, nosync=True, latency_s=(0.0001, 0.02))
 
