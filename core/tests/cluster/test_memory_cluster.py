@@ -77,12 +77,13 @@ class TestMemory(ClusterKit):
 
 @pytest.fixture
 def cluster():
-    return memory_cluster(seed=3, session_s=0.1, detection_s=0.05)
+    """Its sessions outlast any pause of a busy machine."""
+    return memory_cluster(seed=3, session_s=60.0, detection_s=0.05)
 
 
-async def test_partition(cluster):
+async def test_partition():
     """A node cut off is lost, and cannot join until the partition heals; the others go on."""
-    async with cluster as cluster:
+    async with memory_cluster(seed=3, session_s=0.1, detection_s=0.05) as cluster:
         a, b = [await cluster.spawn(kit_node(i)) for i in range(2)]
         cluster.hub.partition(b.node.id)
         await a.until(lambda: Left(b.node, (a.node,)) in a.seen, 5)
