@@ -18,6 +18,14 @@ OLD, NEW = b"old" * 512, b"new" * 512
 LARGE = b"x" * (512 << 10)
 
 
+async def make_object(simulation, client):
+    """A new volume's first object, its primary, and the nodes without a replica of it."""
+    oid = data_oid(await client.create_volume("disk", 1 << 20), 0)
+    await client.create(oid)
+    replicas = list(simulation.copies_of(oid, COPIES))
+    return oid, simulation.nodes[replicas[0]], [node for node in simulation.nodes if node.number not in replicas]
+
+
 async def cut(simulation, gateway, primary):
     """Nothing passes between the two, but both go on."""
     simulation.network.cut(gateway.host, primary.host)
@@ -46,11 +54,7 @@ def test_a_write_that_was_given_up_is_not_made_after_newer_ones(fault, lasting_s
         await simulation.start(4)
         await simulation.format(copies=COPIES, shift=20)
         admin, guest = simulation.client("dog"), simulation.client("guest")
-        oid = data_oid(await admin.create_volume("disk", 1 << 20), 0)
-        await admin.create(oid)
-        holders = list(simulation.copies_of(oid, COPIES))
-        primary = simulation.nodes[holders[0]]
-        gateway, other = (node for node in simulation.nodes if node.number not in holders)
+        oid, primary, (gateway, other) = await make_object(simulation, admin)
         guest.gateway = gateway.number
         await guest.write(oid, 0, b"first")
         await fault(simulation, gateway, primary)
@@ -119,11 +123,7 @@ def test_fence_behind_a_slow_transfer(transfer_s, survives):
         await simulation.start(4)
         await simulation.format(copies=COPIES, shift=20)
         first, second = simulation.client("first"), simulation.client("second")
-        oid = data_oid(await first.create_volume("disk", 1 << 20), 0)
-        await first.create(oid)
-        replicas = list(simulation.copies_of(oid, COPIES))
-        primary = simulation.nodes[replicas[0]]
-        gateway = next(node for node in simulation.nodes if node.number not in replicas)
+        oid, primary, (gateway, _) = await make_object(simulation, first)
         first.gateway, second.gateway = gateway.number, primary.number
         first.move()
         await first.write(oid, 0, OLD)
