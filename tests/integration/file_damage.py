@@ -71,8 +71,11 @@ def damage(path, how, older, chance):
         if not os.path.lexists(path):
             return ""
         path.unlink()
-        if how == "unreadable":
-            path.mkdir()  # root can read a file whatever its mode is
+        while how == "unreadable" and not path.is_dir():
+            try:
+                path.mkdir()  # root can read a file whatever its mode is
+            except FileExistsError:  # a running node has written the file again
+                path.unlink()
         return how
     if not regular or not path.stat().st_size:
         return ""
@@ -300,7 +303,8 @@ class Scene:
         done = ""
         while candidates and not done:
             path = candidates.pop(chance.randrange(len(candidates)))
-            done = damage(path, how, self._older(path), chance)
+            with suppress(FileNotFoundError):  # a running node has removed the file
+                done = damage(path, how, self._older(path), chance)
         print(f"{path.relative_to(directory) if done else kind}, {how}, {moment}: {done or 'does not apply'}")
         if moment != "running":
             self.start()
