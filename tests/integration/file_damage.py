@@ -303,8 +303,11 @@ class Scene:
         done = ""
         while candidates and not done:
             path = candidates.pop(chance.randrange(len(candidates)))
-            with suppress(FileNotFoundError):  # a running node has removed the file
+            try:
                 done = damage(path, how, self._older(path), chance)
+            except FileNotFoundError:
+                if moment != "running":  # only a running node can have removed the file
+                    raise
         print(f"{path.relative_to(directory) if done else kind}, {how}, {moment}: {done or 'does not apply'}")
         if moment != "running":
             self.start()
