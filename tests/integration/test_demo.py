@@ -1,5 +1,6 @@
 """The example that ``./demo`` runs is the main job of the whole system: it must work, and clean up, always."""
 
+import fcntl
 import os
 import random
 import shutil
@@ -22,6 +23,17 @@ CELL = [
     *("--store", os.environ.get("SHEEPDOG_TEST_STORE", "plain")),
     *("--redundancy", os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies")),
 ]
+
+
+@pytest.fixture(autouse=True)
+def one_demo_at_a_time():
+    """Cells of the matrix that run in parallel take turns here.
+
+    ``sheep init`` takes the first free NBD port from 10809 on, so one demo can take the port of another's killed sheep.
+    """
+    with PROGRAM.open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 @pytest.fixture
