@@ -15,7 +15,7 @@ from typer import Argument, Option, Typer
 
 from sheepdog import plugins
 from sheepdog.client.connection import ConnectError
-from sheepdog_cli.dog import classic
+from sheepdog_cli.dog import classic, commands
 from sheepdog_cli.dog.commands import Subject, all_commands
 from sheepdog_cli.dog.declarations import DeclarationError, members
 from sheepdog_cli.dog.session import Session
@@ -135,6 +135,15 @@ def test_every_declared_command_is_listed(name: str) -> None:
             declared |= dict.fromkeys([app.info.name] if app.info.name else members(app), module.name)
 
     assert declared == {word: file for word, file in package.MODULES.items() if file}
+
+
+def test_a_plugin_wins_over_a_later_command_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A release that builds in ``node racks`` does not take that name from the plugin ``node.racks``."""
+    monkeypatch.setitem(import_module("sheepdog_cli.dog.node").MODULES, "racks", "listing")
+    monkeypatch.setattr(plugins, "plugin_names", lambda kind: ["node.racks", "node.list"])
+
+    assert commands.subject("node", "racks").sources["racks"] == commands.Added("node.racks")
+    assert commands.subject("node").sources["list"] == "sheepdog_cli.dog.node.listing"
 
 
 def test_everything_has_help() -> None:

@@ -21,7 +21,8 @@ def test_overview_has_each_command_once():
     listed = [title for titles in TASKS.values() for title in titles]
 
     assert sorted(listed) == sorted(one.title for one in all_commands()), "list every command in tasks.py"
-    assert sorted(re.findall(r"^  .*", text, re.MULTILINE)) == sorted(
+    assert max(map(len, text.splitlines())) <= 80
+    assert sorted(re.findall(r"^  .*", text.replace("\n" + " " * 26, " "), re.MULTILINE)) == sorted(
         f"  {command.title:23} {command.help}" for command in all_commands()
     ), "a summary has changed: run .venv/bin/python tools/manpages.py"
     headings = re.findall(r"^(\S.*):$", text, re.MULTILINE)
@@ -55,7 +56,7 @@ def test_help_ends_with_examples_that_parse(command, monkeypatch):
 
     text = run_dog([*command.title.split(), "--help"]).stdout.decode()
 
-    examples = re.split(r"\nExamples?:\n", text)[1].splitlines()
+    examples = re.split(r"\nExamples?:\n", text)[1].replace("\\\n", "").splitlines()
     assert examples
     for example in examples:
         program, *words = shlex.split(re.split("[<>]", example)[0])
@@ -80,4 +81,12 @@ def test_a_plugin_declares_its_examples(monkeypatch):
 
 def test_long_options_keep_clear_of_their_text():
     """Only the usage after a mistake runs them together, as the original's does."""
-    assert b"  -R, --reduce-identical-snapshots no snapshot" in run_dog(["vdi", "snapshot", "-h"]).stdout
+    assert b"--reduce-identical-snapshots\n" + b" " * 26 + b"no snapshot" in run_dog(["vdi", "snapshot", "-h"]).stdout
+
+
+def test_help_fits_80_columns():
+    """That of every command and nested word."""
+    for word in (word for command in all_commands() for word in command.walk()):
+        text = run_dog([*word.title.split(), "--help"]).stdout.decode()
+
+        assert [line for line in text.splitlines() if len(line) > 80] == [], word.title

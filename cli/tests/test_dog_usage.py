@@ -68,6 +68,23 @@ def test_a_terminal_gets_a_suggestion(monkeypatch, capsys, typed: str, meant: st
     assert f"Did you mean 'dog {meant}'?" in shown and "Available" not in shown
 
 
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("health", "'dog cluster health'"),
+        ("volume", "'dog vdi'"),
+        ("Volumes ls", "'dog vdi list'"),
+        ("host remove", "'dog node remove'"),
+        ("info", "'dog vdi info' or 'dog cluster info' or 'dog node info'"),
+    ],
+)
+def test_a_known_word_in_the_wrong_place(typed: str, meant: str) -> None:
+    """A command without its subject, or another tool's name for a subject, gets the right words."""
+    outcome = dog(*typed.split())
+
+    assert (outcome.code, outcome.stderr) == (64, f"Invalid command '{typed.split()[0]}'\nDid you mean {meant}?\n{TRY}")
+
+
 @pytest.mark.parametrize("subject", [one for one in subjects() if "" not in one.sources], ids=lambda one: one.name)
 def test_subject(subject: Subject) -> None:
     """A command alone, or with ``help``, lists its subcommands on stderr; an unknown one is named before."""
@@ -305,8 +322,7 @@ LOST = "failed to connect to 127.0.0.1:7000: Connection refused\n" * 2
         (["vdi", "setattr", "-d", "a", "k"], 1, "Failed to set attribute: I/O error\n"),
         (["vdi", "getattr", "a", "k"], 5, "Failed to find attribute oid: I/O error\n"),
         (["node", "stat"], 1, "failed to get stat information: I/O error\n"),
-        (["node", "md", "plug", "-f", "/x"], 1,
-         "Failed to execute request, look for sheep.log for more information\n"),
+        (["node", "md", "plug", "-f", "/x"], 1, "Failed to execute request\n"),
         (["cluster", "reweight"], 1, ""),
         (["cluster", "recover", "enable"], 1, ""),
         (["cluster", "recover", "force", "-f"], 1, "failed to execute request\n"),

@@ -328,6 +328,40 @@ def test_a_plugin_adds_a_command_to_a_group(site: Site) -> None:
     assert refused.returncode == 1 and refused.stderr.startswith("'dog node needy' is not available: ")
 
 
+LATER = """
+from typer import Typer
+SHEEPDOG_API = (1, 2)
+app = Typer(name="{0}")
+app.command("zones", help="Count zones.")(lambda: print("zones of {0}"))
+app.command("list", help="List racks.")(lambda: print("list of {0}"))
+"""
+
+
+def test_a_plugin_wins_over_later_commands(site: Site) -> None:
+    """Release 1.2 had left these names free. The built-in commands that the plugin lacks stay."""
+    for name in ("status", "top", "store"):
+        site.install(f"acme-{name}", ("command", name, f"acme_{name}"), source=LATER.format(name))
+
+    overview = site.run("dog", "--help").stdout
+
+    for name in ("status", "top", "store"):
+        assert site.run("dog", name, "zones").stdout == f"zones of {name}\n"
+    assert site.run("dog", "store", "list").stdout == "list of store\n"
+    assert site.run("dog", "store", "export", "-h").stdout.startswith("Usage: dog store export")
+    assert site.run("dog", "top", "-h").stdout.startswith("Usage: dog top [-s")
+    assert overview.count("\n  store list ") == 1 and "store list              list racks" in overview
+
+
+def test_a_broken_plugin_leaves_the_later_commands(site: Site) -> None:
+    """It must not keep an operator from ``dog store export``."""
+    site.install("acme-store", ("command", "store", "acme_store"), source=NEEDY)
+
+    built_in, its_own = site.run("dog", "store", "export", "-h"), site.run("dog", "store", "zones")
+
+    assert built_in.stdout.startswith("Usage: dog store export") and "no_such_library_of_acme" in built_in.stderr
+    assert its_own.returncode == 1 and its_own.stderr.startswith("'dog store' is not available: ")
+
+
 @pytest.mark.slow
 def test_a_new_command_passes_its_test(site: Site, tmp_path: Path) -> None:
     """What ``dog plugin new command`` writes runs against real sheep as it is."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
@@ -65,36 +65,37 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
     except PluginError as error:
         fail(f"'dog {words[0]}' is not available: {error}")
     if found is None:
+        from sheepdog_cli.dog.guessing import for_first_word  # difflib is slow to import
+
         complain(f"Invalid command '{words[0]}'")
-        _suggest(words[0], subject_names())
+        _suggest(for_first_word(words, subject_names()))
         fail(TRY, EXIT_USAGE)
-    if "" in found.sources:
-        return found.command(""), words[1:]
-    if name in found.sources:
+    if name and name in found.sources:
         try:
             return found.command(name), words[2:]
         except PluginError as error:
             fail(f"'dog {found.name} {name}' is not available: {error}")
+    if "" in found.sources:
+        return found.command(""), words[1:]
     if name in HELP:
         sys.stdout.write(subject_commands(found) + "\n")
         raise Quit(EXIT_SUCCESS)
     if name != "help":
+        from sheepdog_cli.dog.guessing import for_second_word
+
         complain(f"Invalid command '{found.name} {name}'")
-        if _suggest(name, found.sources, f"{found.name} "):
+        if _suggest(for_second_word(found.name, name, found.sources)):
             raise Quit(EXIT_USAGE)
     for line in subject_commands(found).splitlines():
         complain(line)
     raise Quit(EXIT_USAGE)
 
 
-def _suggest(typed: str, known: Iterable[str], before: str = "") -> bool:
-    """Names the closest command, and returns whether it did. Scripts get only the original's output."""
-    from difflib import get_close_matches  # slow to import
-
-    near = get_close_matches(typed.lower(), list(known), n=1, cutoff=0.7) if sys.stderr.isatty() else []
-    if near:
-        complain(f"Did you mean 'dog {before}{near[0]}'?")
-    return bool(near)
+def _suggest(titles: Sequence[str]) -> bool:
+    """Names these commands, and returns whether there are any."""
+    if titles:
+        complain("Did you mean " + " or ".join(f"'dog {title}'" for title in titles) + "?")
+    return bool(titles)
 
 
 def _as_typed(program: str) -> str:
@@ -111,9 +112,11 @@ class _Line:
         self._word = command  # the innermost nested word so far
         self._given: dict[str, Any] = {}  # by the long name of the option. Any: each has its own type
         self._arguments: list[str] = []
+        self._words: Sequence[str] = ()
 
     def run(self, program: str, words: Sequence[str], connect: Connect | None) -> int:
         """The command's exit code. If the command is misused, its usage is shown."""
+        self._words = words
         try:
             self._take_options(program, words)
             self._take_nested_words()
@@ -181,6 +184,10 @@ class _Line:
         if self._word.connected:
             session = open_session(given.get("address"), given.get("port"), given.get("certificate"), connect)
             with closing(session):
+                if any("@" in word for word in self._words):
+                    from sheepdog_cli.dog.snapshot_names import resolve
+
+                    resolve(session, self._word, values)
                 code = function(session, **values)
         else:
             code = function(**values)

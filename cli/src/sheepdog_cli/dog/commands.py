@@ -2,7 +2,8 @@
 
 A *subject* is the first word of a command line. Its module either has a Typer application called ``app``, or is a
 package whose ``MODULES`` names the module with the ``app`` of each of its commands. A subject that is not built in is a
-command plugin. A plugin called ``SUBJECT.NAME`` adds one command to a built-in subject.
+command plugin. A plugin called ``SUBJECT.NAME`` adds one command to a built-in subject. Where a plugin and a built-in
+command have the same name, the plugin wins unless the name is ``reserved``.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typer.models import CommandInfo, TyperInfo
 
 from sheepdog.errors import PluginError, PluginIncompatible, PluginMissing
 from sheepdog_cli.dog.declarations import Command, declared, members, read
+from sheepdog_cli.dog.reserved import SUBJECTS, is_reserved
+from sheepdog_cli.dog.session import complain
 
 BUILT_IN = (
     "status", "top", "vdi", "node", "cluster", "vm", "token", "trace", "nfs", "store", "upgrade", "benchmark", "plugin",
@@ -73,7 +76,7 @@ def subject_names() -> list[str]:
 def subject(name: str, wanted: str = "") -> Subject | None:
     """The subject of that name; ``None`` if no such command is known.
 
-    :param wanted: the only command that the caller will ask for. If it is built in, the search for plugins is saved.
+    :param wanted: the only command that the caller will ask for. If it is reserved, the search for plugins is saved.
     :raises PluginError: it is a plugin that cannot be loaded, or one of ours that is not installed.
     """
     if name not in BUILT_IN:
@@ -86,18 +89,41 @@ def subject(name: str, wanted: str = "") -> Subject | None:
         found = Subject(name, {word: file and f"{module.__name__}.{file}" for word, file in module.MODULES.items()})
     else:
         found = _of(name, declared(module.app, name))
-    return found if found.sources.get(wanted) or "" in found.sources else _with_plugins(found, wanted)
+    if "" not in found.sources and not (found.sources.get(wanted) and is_reserved(name, wanted)):
+        found = _with_added(found, wanted)
+    return found if name in SUBJECTS else _with_namesake(found, wanted)
 
 
-def _with_plugins(built_in: Subject, wanted: str) -> Subject:
+def _with_added(built_in: Subject, wanted: str) -> Subject:
     """Adds the commands of plugins. One of ours that is not installed stays only if it is wanted, to say so."""
     from sheepdog.plugins import plugin_names
 
     prefix = f"{built_in.name}."
     added = [name.removeprefix(prefix) for name in plugin_names("command") if name.startswith(prefix)]
-    sources = built_in.sources | {word: "" for word in added if word and word not in built_in.sources}
+    sources = built_in.sources | {word: "" for word in added if word and not is_reserved(built_in.name, word)}
     kept = [word for word, source in sources.items() if source or word in (*added, wanted)]
     return Subject(built_in.name, {word: sources[word] or Added(prefix + word) for word in kept})
+
+
+def _with_namesake(built_in: Subject, wanted: str) -> Subject:
+    """Lets the commands of a plugin with the subject's name win. The other built-in ones stay.
+
+    :raises PluginError: the plugin cannot be loaded, and ``wanted`` can only be one of its commands.
+    """
+    from sheepdog.plugins import plugin_names
+
+    name = built_in.name
+    if name not in plugin_names("command"):
+        return built_in
+    try:
+        plugin = _load(name, lambda app: _of(name, declared(app, name)))
+    except PluginError as error:
+        if wanted not in (*built_in.sources, "", "help") and not wanted.startswith("-"):
+            raise
+        if wanted:
+            complain(f"The plugin '{name}' is not available, so this is the built-in command: {error}")
+        return built_in
+    return plugin if "" in plugin.sources else Subject(name, built_in.sources | plugin.sources)
 
 
 def _load(plugin: str, commands_of: Callable[[Typer], Subject]) -> Subject:

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 
 from sheepdog import __version__
 from sheepdog.plugins import OUR_COMMANDS, plugin_names
-from sheepdog_cli.dog.tasks import OF_THIRD_PARTIES, TASKS, row
+from sheepdog_cli.dog.tasks import OF_THIRD_PARTIES, TASKS, wrapped_row
 
 SUMMARIES = os.path.join(os.path.dirname(__file__), "summaries.txt")
 FOOTER = (
-    "For the options of a command and an example, try 'dog <command> <subcommand> --help'.",
+    "For options and examples, try 'dog <command> <subcommand> --help'.",
     "Commands that contact a sheep also accept --certificate <file> to use TLS.",
 )
 
@@ -31,26 +31,29 @@ def overview() -> str:
         summaries = dict(line.rstrip("\n").split("\t") for line in file)
     installed = plugin_names("command")
     absent = tuple(f"{name.replace('.', ' ')} " for name in OUR_COMMANDS if name not in installed)
+    others = dict(pair for name in installed if name not in OUR_COMMANDS for pair in _summaries_of(name, summaries))
     lines = [version(), "Usage: dog <command> <subcommand> [options]"]
     for heading, titles in TASKS.items():
-        lines += ["", f"{heading}:"]
-        lines += [row(title, summaries[title]) for title in titles if not f"{title} ".startswith(absent)]
+        shown = {title: summaries[title] for title in titles if not f"{title} ".startswith(absent)}
+        shown = {title: text for title, text in shown.items() if others.keys().isdisjoint((title, title.split()[0]))}
         if heading == OF_THIRD_PARTIES:
-            lines += [line for name in installed if name not in OUR_COMMANDS for line in _rows_of(name, summaries)]
+            shown |= others
+        lines += ["", f"{heading}:", *(wrapped_row(title, text) for title, text in shown.items())]
     return "\n".join([*lines, "", *FOOTER]) + "\n"
 
 
-def _rows_of(plugin: str, ours: dict[str, str]) -> Iterator[str]:
-    """A plugin cannot replace a built-in command, and adds commands only to built-in subjects."""
-    from sheepdog_cli.dog.commands import BUILT_IN, RESERVED, usable_subject
+def _summaries_of(plugin: str, ours: dict[str, str]) -> Iterator[tuple[str, str]]:
+    """The title and summary of each command that the plugin adds or replaces."""
+    from sheepdog_cli.dog.commands import BUILT_IN, usable_subject
+    from sheepdog_cli.dog.reserved import SUBJECTS, is_reserved
 
     first, _, word = plugin.partition(".")
-    if (first not in BUILT_IN or f"{first} {word}" in ours) if word else first in RESERVED:
+    if (first not in BUILT_IN or is_reserved(first, word)) if word else first in SUBJECTS:
         return
     subject = usable_subject(first)
     if subject is None:
-        yield row(first, f"cannot be loaded; 'dog {first}' shows the reason")
+        yield first, f"cannot be loaded; 'dog {first}' shows the reason"
     elif not word:
-        yield from (row(command.title, command.help) for command in subject.commands())
+        yield from ((one.title, one.help) for one in subject.commands() if ours.get(one.title) != one.help)
     elif word in subject.sources and (command := subject.usable_command(word)) is not None:
-        yield row(command.title, command.help)
+        yield command.title, command.help

@@ -147,6 +147,7 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
 }
 
 COLUMN = 24
+WIDTH = 80
 OF_THIRD_PARTIES = "Plugins"
 """The task that also lists the commands of other plugins."""
 
@@ -154,6 +155,29 @@ OF_THIRD_PARTIES = "Plugins"
 def row(left: str, right: str) -> str:
     """A line of a list of commands or options."""
     return f"  {left:<{COLUMN}}{right}"
+
+
+def wrapped_row(left: str, right: str) -> str:
+    """As ``row``, in as many lines as the width of the help needs. A long left side has a line to itself."""
+    indent = " " * (2 + COLUMN)
+    if len(left) < COLUMN:
+        return wrapped(right.split(), row(left, ""), indent)
+    return f"  {left}\n{wrapped(right.split(), indent, indent)}"
+
+
+def wrapped(words: list[str], first: str, indent: str, end: str = "") -> str:
+    """The words in lines that fit the width of the help. No word is split.
+
+    :param first: what the first line begins with; the others begin with ``indent``.
+    :param end: what each line but the last ends with.
+    """
+    lines = [first + "".join(words[:1])]
+    for at, word in enumerate(words[1:], 2):
+        if len(lines[-1]) + 1 + len(word) + len(end) * (at < len(words)) <= WIDTH:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(indent + word)
+    return f"{end}\n".join(lines)
 
 
 def examples(title: str) -> list[str]:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import re
+import sys
+
 from sheepdog_cli.dog.commands import Subject
 from sheepdog_cli.dog.declarations import Command
-from sheepdog_cli.dog.tasks import row
+from sheepdog_cli.dog.tasks import row, wrapped, wrapped_row
 from sheepdog_cli.getopt import Option
 
 TRY = "Try 'dog --help' for more information."
+
+_PLACE = re.compile(r"(?:<[^<>]*>|\S)+")  # "<new name>" is one word
+_SHELL_WORD = re.compile(r"""(?:--?[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # with the option in front of it
 
 
 def subject_commands(subject: Subject) -> str:
@@ -19,25 +25,29 @@ def usage(command: Command, word: Command, *, asked: bool) -> str:
     """The usage block of a command.
 
     :param word: the last nested word that was recognized, or the command.
-    :param asked: it is for ``--help``, and ends with the examples. After a mistake it is the original's to the byte.
+    :param asked: it is for ``--help``, fits 80 columns, and ends with the examples. After a mistake a script gets the
+        original's to the byte.
     """
-    options, inner = command.options(), word.nested
+    options, inner, narrow = command.options(), word.nested, asked or sys.stdout.isatty()
     words = ["Usage: dog", word.title]
     if len(inner) == 1:
         words.append(inner[0].name)
     elif inner:
         words.append("{" + "|".join(one.name for one in inner) + "}")
     words += [_bracket(option) for option in options]
-    if command.synopsis:
-        words.append(command.synopsis)
-    lines = [" ".join(words)]
+    if narrow:
+        lines = [wrapped(words + _PLACE.findall(command.synopsis), "", " " * len("Usage: "))]
+    else:
+        lines = [" ".join(filter(None, [*words, command.synopsis]))]
+    line_of = wrapped_row if narrow else row
     if inner:
         lines.append("Available subcommands:")
-        lines += [row(one.name, one.help) for one in inner]
+        lines += [line_of(one.name, one.help) for one in inner]
     lines.append("Options:")
-    lines += [row(_names(option).rstrip() + " " if asked else _names(option), option.help) for option in options]
+    lines += [line_of(_names(option).rstrip() if narrow else _names(option), option.help) for option in options]
     if asked and command.examples:
-        lines += ["Examples:" if command.examples[1:] else "Example:", *(f"  {line}" for line in command.examples)]
+        lines.append("Examples:" if command.examples[1:] else "Example:")
+        lines += [wrapped(_SHELL_WORD.findall(line), "  ", " " * 6, " \\") for line in command.examples]
     return "\n".join(lines) + "\n"
 
 

@@ -13,7 +13,7 @@ from collections.abc import Container, Sequence
 from sheepdog_cli.dog.declarations import COMMON, Command
 from sheepdog_cli.dog.session import misuse
 
-_UNIT = re.compile(r"[KMGTP](i?B)?|B", re.IGNORECASE)
+_UNIT = re.compile(r"[KMGTP]i?B?|B", re.IGNORECASE)
 _NUMBER = re.compile(r"\+?[0-9]*[.,]?[0-9]+")
 
 

@@ -13,7 +13,7 @@ U64 = 1 << 64
 SECTOR_BYTES = 512
 PLAIN_BYTES_MIN = 1024  # a smaller bare number has lost its unit
 
-_SIZE = re.compile(r"([-+]?)([0-9]+)?(?:([.,])([0-9]*))?\s*(?:([KMGTP])(?:i?B)?|B)?", re.IGNORECASE)
+_SIZE = re.compile(r"([-+]?)([0-9]+)?(?:([.,])([0-9]*))?\s*(?:([KMGTP])i?B?|B)?", re.IGNORECASE)
 _BYTES = re.compile(r"[0-9.,]\s*B?\s*\Z", re.IGNORECASE)
 _SHIFTS = {"": 0, "K": 10, "M": 20, "G": 30, "T": 40, "P": 50}
 
@@ -26,9 +26,9 @@ COMMA_HINT = "A comma is a decimal separator (1,5T); thousands separators are no
 def parse_size(text: str) -> int | None:
     """Bytes meant by a number with an optional fraction and unit; None if it is none.
 
-    Units are powers of 1024, as in what dog prints: ``20G``, ``20GB``, ``20 GiB``. The fraction may follow a comma,
-    unless that can be one between thousands (``1,500``). A negative number wraps to a huge one, which every limit then
-    refuses.
+    Units are powers of 1024, as in what dog prints: ``20G``, ``20GB``, ``20Gi``, ``20 GiB``. The fraction may follow a
+    comma, unless that can be one between thousands (``1,500``). A negative number wraps to a huge one, which every
+    limit then refuses.
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
