@@ -1,8 +1,10 @@
 """Programs written against a release find what they import in every later one."""
 
 import importlib
+import os
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -90,10 +92,24 @@ def test_units_of_mappings_still_start():
     assert "Keeps a mapped volume connected" in subprocess.run(command, capture_output=True, text=True).stdout
 
 
-def test_old_path_names_the_missing_plugin():
-    """Without the plugin, the error says what to install."""
-    program = "import sys; sys.modules['sheepdog_map'] = None; import sheepdog.client.mapping.host"
+IMPORT_EACH = """
+import sys
+for name in sys.argv[1:]:
+    package, _, module = name.rpartition(".")
+    for statement in (f"import {name}", f"from {package} import {module}"):
+        try:
+            exec(statement)
+        except ImportError as error:
+            print(error)
+"""
 
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
 
-    assert done.stderr.endswith("sheepdog.client.mapping is now sheepdog_map; try: pip install sheepdog-map\n")
+def test_old_paths_name_the_missing_plugin(checkout):
+    """With core alone, each form of import says what to install. Without ``site``, Python finds no other package."""
+    places = os.pathsep.join([str(checkout / "core/src"), sysconfig.get_path("purelib")])
+    command = [sys.executable, "-S", "-c", IMPORT_EACH, *(f"sheepdog.{old}" for old in IN_PLUGINS)]
+
+    done = subprocess.run(command, env={"PYTHONPATH": places}, capture_output=True, text=True, check=True)
+
+    packages = [new.partition(".")[0].replace("_", "-") for new in IN_PLUGINS.values() for _ in range(2)]
+    assert [line.partition("; try: pip install ")[2] for line in done.stdout.splitlines()] == packages

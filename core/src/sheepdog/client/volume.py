@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from copy import copy
+from functools import partial
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from sheepdog.client.admin import Call, expect, refused
 from sheepdog.client.block_map import BlockMap, block_map
 from sheepdog.client.connection import Buffer, Response
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, inode_oid
-from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, InodeHeader, name_field
+from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, REFS_OFFSET, InodeHeader, name_field
 from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.remote_volumes import AS_STORED, FIELD_BYTES, OPEN_VOLUME, OPENED, READ_ONLY, Action
 from sheepdog.wire.results import Result, describe, error_for
 
 # Released names of what ``sheepdog.wire`` declares.
@@ -43,7 +45,13 @@ RESULT_READONLY = Result.READONLY
 
 RECLAIM_ENTRIES = 128  # map entries cleared by one request
 
+FOLLOW_S = 30.0  # that a write waits for a snapshot to be complete
+FOLLOW_PAUSE_S = 0.2
+
 _VDI = Struct("<QIBBBBII8x")
+_OUTDATED = (Result.NO_OBJ, Result.READONLY, Result.NO_VDI)  # what a request may get that follows an outdated inode
+
+T = TypeVar("T")
 
 
 class ObjectReadError(RequestError):
@@ -337,7 +345,11 @@ def split(offset: int, length: int, object_bytes: int) -> Iterator[Piece]:
 
 
 class Volume:
-    """An open volume: reads and writes any range. One request at a time."""
+    """An open volume: reads and writes any range. One request at a time.
+
+    A snapshot or a move gives the volume a new vid, and may remove objects that the map in memory names. When a request
+    fails for that reason, ``inode`` is read again and the request is repeated.
+    """
 
     base = 0
     """Where it begins in its objects: behind the header of an encrypted one (``client.plain``)."""
@@ -363,6 +375,33 @@ class Volume:
 
         :raises ObjectReadError: refused.
         """
+        return self._following(lambda: self._read_piece(piece))
+
+    def _following(self, request: Callable[[], T]) -> T:
+        """Repeats the request for as long as it fails because the inode in memory is outdated."""
+        deadline = time.monotonic() + FOLLOW_S
+        while True:
+            try:
+                return request()
+            except (ObjectReadError, ObjectWriteError) as error:
+                former = self.inode
+                if error.result not in _OUTDATED or (former.header.is_snapshot and error.result == Result.READONLY):
+                    raise
+                try:
+                    self.inode = _present_inode(former)
+                except RequestError as failure:
+                    if failure.result != Result.NO_VDI:
+                        raise error from failure
+                    gone = "deleted" if former.header.is_snapshot else "deleted or rolled back"
+                    text = f"{error} ({os.fsdecode(former.header.name)} has been {gone})"
+                    raise type(error)(text, result=error.result) from failure
+                if self.inode.buffer[:REFS_OFFSET] == former.buffer[:REFS_OFFSET]:
+                    # Nothing has changed, so the object is lost, unless a snapshot is just being made.
+                    if error.result != Result.READONLY or time.monotonic() > deadline:
+                        raise
+                    time.sleep(FOLLOW_PAUSE_S)
+
+    def _read_piece(self, piece: Piece) -> Buffer:
         vid = self.inode.map.get(piece.object_index)
         if not vid:
             return bytes(piece.length)
@@ -379,6 +418,9 @@ class Volume:
 
         :raises ObjectWriteError: refused.
         """
+        self._following(lambda: self._write_piece(piece, data))
+
+    def _write_piece(self, piece: Piece, data: Buffer) -> None:
         inode = self.inode
         header = inode.header
         owner = inode.map.get(piece.object_index)
@@ -414,8 +456,46 @@ class Volume:
         for piece in split(self.base + offset, length, size):
             last = piece.object_index == self.inode.header.objects - 1
             whole = piece.offset == 0 and (piece.length == size or (last and offset + length >= self.size))
-            if whole and self.inode.map.get(piece.object_index):
-                self.inode.map.store(piece.object_index, 0)
+            if whole:
+                self._following(partial(self._free, piece.object_index))
+
+    def _free(self, index: int) -> None:
+        if self.inode.map.get(index):
+            self.inode.map.store(index, 0)
+
+
+def _present_inode(former: Inode) -> Inode:
+    """The inode that the same volume or snapshot has now.
+
+    :raises RequestError: with NO_VDI, it was deleted or rolled back, even if another volume has its name.
+    """
+    inode = Inode.read(former.call, former.vid if former.header.is_snapshot else _present_vid(former))
+    while not former.header.is_snapshot and (inode.header.is_snapshot or inode.header.is_deleted):
+        vid = _present_vid(former)  # a further snapshot or move may have come in between
+        if vid == inode.vid:
+            return former  # it is still being made
+        inode = Inode.read(former.call, vid)
+    if inode.header.is_deleted:
+        raise RequestError(describe(Result.NO_VDI), result=Result.NO_VDI)
+    return inode
+
+
+def _present_vid(former: Inode) -> int:
+    """Asks the sheep, which also knows of a new name. If it does not tell this client, the volume keeps its name."""
+    call, name = former.call, former.header.name
+    names = b"".join(field.ljust(FIELD_BYTES, b"\0") for field in (name, b"", b"a client"))
+    response = call(OPEN_VOLUME, ec_index=Action.OPEN, cow_oid=former.vid, copies=READ_ONLY | AS_STORED, body=names)
+    if response.result not in (Result.INVALID_PARMS, Result.NOT_PERMITTED):
+        number, vid, _, _ = OPENED.unpack_from(expect(response).header, 20)
+        call(OPEN_VOLUME, ec_index=Action.CLOSE, tgt_epoch=number)
+        return int(vid)
+    vid = find_vdi(call, name).vid
+    header = Inode.read(call, vid, header_only=True).header
+    while header.vdi_id != former.vid:
+        if not header.parent_vdi_id or header.snap_id <= former.header.snap_id:
+            raise RequestError(describe(Result.NO_VDI), result=Result.NO_VDI)
+        header = Inode.read(call, header.parent_vdi_id, header_only=True).header
+    return vid
 
 
 def clear_map(

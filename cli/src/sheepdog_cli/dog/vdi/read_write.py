@@ -70,7 +70,7 @@ def read(
     pieces = volume.split(disk.base + offset, length, inode.object_bytes)
     with failing_with("Failed to read VDI"), progress:
         for part in chain.from_iterable(map(_parts, pieces)):
-            hole = disk.thin and not inode.map.get(part.object_index)
+            hole = disk.thin and not disk.inode.map.get(part.object_index)
             data = zeros[: part.length] if hole else disk.read_piece(part)
             try:
                 out.write(data)
