@@ -171,9 +171,8 @@ def test_node_md(cluster: SheepCluster, tmp_path: Path) -> None:
     assert (paths(), (extra / "litter").exists()) == (sorted([str(home), str(extra)]), False)
     for words in (("plug", str(extra)), ("plug", "/proc/none/x"), ("unplug", "/nosuch")):
         refused = cluster.dog("node", "md", words[0], "-f", words[1], check=False)
-        assert (refused.returncode, refused.stderr) == (
-            1, b"Failed to execute request, look for sheep.log for more information\n",
-        )  # fmt: skip
+        assert refused.returncode == 1
+        assert refused.stderr.startswith(b"Failed to execute request: ") and words[1].encode() in refused.stderr
     assert len(paths()) == 2
     cluster.wait_recovered()
     assert out(cluster, "vdi", "check", "vol") == "finish check&repair vol\n"

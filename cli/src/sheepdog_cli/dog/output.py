@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from sheepdog_cli.dog.session import Quit, as_text
+from sheepdog_cli.dog.terminal import cells
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
@@ -93,9 +94,9 @@ class Progress:
         import shutil
 
         columns = shutil.get_terminal_size((80, 24)).columns
-        cells = max(columns - 30, 1)
-        filled = min(cells, cells * done // self.total)
-        bar = ("=" * filled + ">").ljust(cells)[:cells] if filled < cells else "=" * cells
+        width = max(columns - 30, 1)
+        filled = min(width, width * done // self.total)
+        bar = ("=" * filled + ">").ljust(width)[:width] if filled < width else "=" * width
         text = f"{done * 100 / self.total:5.1f} % [{bar}] {self._text(done)} / {self._text(self.total)}"
         self._open = done != self.total
         self._stream.write("\r" + text.ljust(columns) + ("" if self._open else "\n"))
@@ -129,9 +130,10 @@ def minute_text(seconds: float) -> str:
 
 def table(rows: Sequence[Sequence[str]], sides: str) -> list[str]:
     """Columns as wide as their cells. ``sides`` has ``<`` or ``>`` for each column."""
-    cells = [[as_text(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return [
-        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(row, sides, widths, strict=True)).rstrip()
-        for row in cells
-    ]
+    texts = [[as_text(cell) for cell in row] for row in rows]
+    widths = [max(map(cells, column)) for column in zip(*texts, strict=True)]
+
+    def padded(text: str, side: str, width: int) -> str:
+        return f"{text:{side}{width + len(text) - cells(text)}}"
+
+    return ["  ".join(padded(*cell) for cell in zip(row, sides, widths, strict=True)).rstrip() for row in texts]

@@ -14,7 +14,7 @@ from sheepdog.model.schedule import PERIODS
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.output import minute_text, print_json
-from sheepdog_cli.dog.session import EXIT_MISSING, Session, Usage, as_text, fail, name_text, pad
+from sheepdog_cli.dog.session import EXIT_MISSING, Session, Usage, as_text, column_width, fail, name_text, pad
 
 Every = Annotated[
     str | None,
@@ -64,10 +64,11 @@ def show(session: Session, *, raw: bool, as_json: bool) -> None:
     if not planned:
         out("Nothing is scheduled.\n")
         return
-    out("Name                  Last              Next              What\n")
+    width = column_width(map(_name, planned), 20)
+    out(f"{'Name':{width}}  Last              Next              What\n")
     for one in planned:
         last = minute_text(one.last) if one.last else "never"
-        out(f"{pad(_name(one), 20)}  {last:16}  {minute_text(one.next)}  {_what(one)}\n")
+        out(f"{pad(_name(one), width)}  {last:16}  {minute_text(one.next)}  {_what(one)}\n")
         if one.error:
             out(f"  ! failed at {minute_text(one.ended)}, and will be retried: {as_text(one.error)}\n")
 

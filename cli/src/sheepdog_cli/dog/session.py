@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn, TypeVar
 
@@ -26,7 +26,7 @@ from sheepdog.model.limits import NAME_BYTES_MAX
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.wire.results import Result
 from sheepdog.wire.results import describe as describe
-from sheepdog_cli.dog.terminal import printable
+from sheepdog_cli.dog.terminal import cells, printable
 
 T = TypeVar("T")
 
@@ -223,6 +223,13 @@ class Session:
         """
         return self._speak(None, lambda connection: connection.private)
 
+    def knows_extensions(self) -> bool:
+        """Whether the contacted sheep is one of this project, and not the original.
+
+        :raises TransportError: as ``call``.
+        """
+        return self._speak(None, lambda connection: connection.knows_extensions())
+
     def _speak(self, node: Node | None, ask: Callable[[Connection], T]) -> T:
         address = self.address if node is None else format_address(node.id.host, node.id.port)
         if node is not None and not self._reached:
@@ -238,7 +245,10 @@ class Session:
             del self.connections[address]
             raise
         except (ConnectionLost, ProtocolError) as error:
-            complain(str(error))
+            classic, _, cause = str(error).partition("; ")
+            complain(classic)  # scripts know this line
+            if cause:
+                complain(cause)
             connection.close()
             del self.connections[address]
             raise error if isinstance(error, TransportError) else ConnectionLost(str(error)) from error
@@ -286,10 +296,18 @@ class Session:
 
 
 def pad(text: str, width: int) -> str:
-    """The text in a column of so many bytes, as printf counts them; to the right of it if ``width`` is negative."""
+    """The text in a column of that width; to the right of it if ``width`` is negative.
+
+    The width counts the cells of a terminal, and elsewhere bytes, as printf does.
+    """
     text = as_text(text)
-    blanks = " " * (abs(width) - len(os.fsencode(text)))
+    blanks = " " * (abs(width) - (cells(text) if sys.stdout.isatty() else len(os.fsencode(text))))
     return blanks + text if width < 0 else text + blanks
+
+
+def column_width(texts: Iterable[str], usual: int) -> int:
+    """The width for ``pad``. On a terminal the longest text fits; scripts get the released layout."""
+    return max([usual, *(cells(as_text(text)) for text in texts)]) if sys.stdout.isatty() else usual
 
 
 def name_bytes(text: str) -> bytes:

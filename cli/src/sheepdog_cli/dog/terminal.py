@@ -6,6 +6,7 @@ import io
 import os
 import re
 import sys
+import unicodedata
 
 from sheepdog.model.inert import inert
 
@@ -27,6 +28,14 @@ def printable(text: str, keep: str = "", *, terminal: bool = True) -> str:
     except UnicodeEncodeError:
         return inert(text, keep)
     return os.fsdecode(inert(as_utf8, f"{keep}\t{_STRAY_BYTES}").encode("utf-8", "surrogateescape"))
+
+
+def cells(text: str) -> int:
+    """How many columns of a terminal a printable text takes: two for a wide letter, and none for a combining mark."""
+    if text.isascii():
+        return len(text)
+    visible = (letter for letter in text if unicodedata.category(letter) not in ("Mn", "Me", "Cf"))
+    return sum(2 if unicodedata.east_asian_width(letter) in "WF" else 1 for letter in visible)
 
 
 class _Protected(io.TextIOWrapper):

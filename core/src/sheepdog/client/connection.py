@@ -224,13 +224,22 @@ class Connection:
         try:
             self._send(header, body)
         except OSError as error:
-            self.broken = True
-            raise ConnectionLost("failed to send a request") from error
+            raise self._lost("failed to send a request", _reason(error)) from error
         try:
             return self._receive(data_length, into)
         except OSError as error:
-            self.broken = True
-            raise ConnectionLost("failed to read a response") from error
+            raise self._lost("failed to read a response", _reason(error)) from error
+
+    def _lost(self, what: str, reason: str) -> ConnectionLost:
+        self.broken = True
+        return ConnectionLost(f"{what}; the connection to {self.address} has ended: {reason}")
+
+    def knows_extensions(self) -> bool:
+        """Whether the daemon is one of this project, and not the original.
+
+        :raises ConnectionLost: as ``request``.
+        """
+        return not self._refusal_of_extensions()
 
     def _refusal_of_extensions(self) -> int:
         """The result for an extension that must not be sent; 0 if the daemon is one of this project.
@@ -267,8 +276,7 @@ class Connection:
                 response = self._receive(room, None)
                 answers[response.id] = response
         except OSError as error:
-            self.broken = True
-            raise ConnectionLost("failed to read a response") from error
+            raise self._lost("failed to read a response", _reason(error)) from error
         return [answers[number] for number in range(len(reads))]
 
     def _send(self, header: bytes, body: Buffer | None) -> None:
@@ -299,8 +307,7 @@ class Connection:
         while filled < len(view):
             count = self._stream.recv_into(view[filled:])
             if not count:
-                self.broken = True
-                raise ConnectionLost("failed to read a response")
+                raise self._lost("failed to read a response", "the sheep has closed it")
             filled += count
 
     def close(self) -> None:

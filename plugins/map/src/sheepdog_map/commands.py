@@ -32,6 +32,7 @@ from sheepdog_cli.api import (
     local_endpoint,
     misuse,
     name_bytes,
+    pad,
     parse_decimal,
     print_json,
 )
@@ -173,9 +174,9 @@ def list_mappings(as_json: Json = False) -> None:
         print_json([_document(mapped) for mapped in found])
         return
     rows = [("Link", "Device", "Size", "Mode", "Persistent", "State", "Volume"), *map(_row, found)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    widths = [max(len(os.fsencode(cell)) for cell in column) for column in zip(*rows, strict=True)]
     for row in rows:
-        sys.stdout.write("  ".join(map(str.ljust, row, widths)).rstrip() + "\n")
+        sys.stdout.write("  ".join(map(pad, row, widths)).rstrip() + "\n")
     for mapped in found:
         if mapped.status.state is not State.CONNECTED:
             sys.stdout.write(f"{mapped.link}: {inert(mapped.status.reason)}\n")

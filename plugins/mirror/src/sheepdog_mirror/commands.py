@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Collection, Iterator
@@ -152,13 +153,14 @@ def list_mirrors(session: Session, to: To = None, to_certificate: ToCertificate 
             ]
         )
         return
-    sys.stdout.write("Name                         Size  As it was          Lag\n")
+    width = max([24, *(len(os.fsencode(as_text(copy.name))) for copy in found if sys.stdout.isatty())])
+    sys.stdout.write(f"{'Name':{width}}     Size  As it was          Lag\n")
     for copy in found:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.since)) if copy.since else "incomplete"
         lag = format_age(now - copy.since) if copy.since else ""
         more = "  a newer state is being transferred" if copy.arriving else ""
         size = format_size(copy.size_bytes)
-        sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{as_text(more)}\n")
+        sys.stdout.write(f"{pad(copy.name, width)}  {size:>7}  {since:<16}  {lag:>6}{as_text(more)}\n")
 
 
 @app.command("promote")

@@ -21,7 +21,7 @@ from sheepdog_cli.dog.management import cluster, failing
 from sheepdog_cli.dog.names import shown_names
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import minute_text, print_json
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, as_text, complain, fail, misuse, pad
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, as_text, column_width, complain, fail, misuse, pad
 
 WATCH_S = 2.0
 
@@ -118,9 +118,10 @@ def _print(by_id: Mapping[str, JobProgress], *, raw: bool, as_json: bool) -> Non
     if not jobs:
         out("No jobs are running.\n")
         return
-    out("   Done  Of           Since             Who                       What\n")
+    width = column_width((row.who for row in jobs), 24)
+    out(f"   Done  Of           Since             {'Who':{width}}  What\n")
     for row in jobs:
         share = f"{100 * row.done // row.total:3d} %" if row.total else "?"
         size = str(row.total) if row.unit == "objects" else format_size(row.total)
         since = _since(row.began)
-        out(f"{share:>7}  {size if row.total else '?':<12} {since:16}  {pad(row.who, 24)}  {as_text(row.what)}\n")
+        out(f"{share:>7}  {size if row.total else '?':<12} {since:16}  {pad(row.who, width)}  {as_text(row.what)}\n")

@@ -9,6 +9,7 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from sheepdog.client import admin
+from sheepdog.errors import TransportError
 from sheepdog.model.disk_classes import ANY
 from sheepdog.model.node import Node
 from sheepdog.wire.opcodes import Op
@@ -18,9 +19,11 @@ from sheepdog_cli.dog.node.health import getting, health
 from sheepdog_cli.dog.node.info import percent
 from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
-from sheepdog_cli.dog.session import Session, fail, name_text
+from sheepdog_cli.dog.session import Session, complain, describe, fail, name_text
 from sheepdog_cli.dog.values import parse_class
 from sheepdog_cli.sizes import format_size
+
+REASONS_BYTES = 4096  # of padding behind the paths, which is the room for the answer
 
 app = Typer(
     name="md", help="List, add or remove disks.", context_settings=classic("aprAfhT", synopsis="[disks]", commas=True)
@@ -103,5 +106,16 @@ def unplug(session: Session, disks: Disks, force: Force = False) -> None:
 
 
 def _change(session: Session, opcode: int, disks: str, variant: bytes = b"") -> None:
-    if session.result(opcode, body=os.fsencode(disks) + b"\0", variant=variant) != Result.SUCCESS:
+    try:
+        room = REASONS_BYTES if session.knows_extensions() else 0
+        response = session.call(opcode, body=os.fsencode(disks) + bytes(1 + room), variant=variant)
+    except TransportError:
+        fail("Failed to execute request")
+    reasons = [os.fsdecode(reason) for reason in bytes(response.body).split(b"\0") if reason]
+    if response.result == Result.SUCCESS:
+        for reason in reasons:
+            complain(f"Skipped: {reason}")
+    elif reasons or response.result != Result.UNKNOWN:
+        fail(f"Failed to execute request: {'; '.join(reasons) or describe(response.result)}")
+    else:  # only the log of an older sheep has the reason
         fail("Failed to execute request, look for sheep.log for more information")

@@ -18,7 +18,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import api_name, changing, cluster, settings
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import Session, misuse, name_bytes, name_text, pad
+from sheepdog_cli.dog.session import Session, column_width, misuse, name_bytes, name_text, pad
 from sheepdog_cli.dog.vdi.common import check_there
 from sheepdog_cli.dog.vdi.options import Labels, OptionalNames
 from sheepdog_cli.dog.vdi.selection import chosen
@@ -111,9 +111,10 @@ def _print(limits: Mapping[bytes, Rate], felt: defaultdict[bytes, Felt], *, raw:
         for name, rate, (waiting, delayed, seconds) in rows:
             out(f"{name_text(name)} {rate.iops} {rate.bandwidth} {rate.burst_s:g} {waiting} {delayed} {seconds:.3f}\n")
     elif rows:
-        out("Name              Waiting   Waited  Seconds  Limit\n")
+        width = column_width(map(name_text, limits), 16)
+        out(f"{'Name':{width}}  Waiting   Waited  Seconds  Limit\n")
         for name, rate, (waiting, delayed, seconds) in rows:
-            out(f"{pad(name_text(name), 16)}  {waiting:7} {delayed:8} {seconds:8.1f}  {rate}\n")
+            out(f"{pad(name_text(name), width)}  {waiting:7} {delayed:8} {seconds:8.1f}  {rate}\n")
     else:
         out("No vdi has a limit.\n")
 

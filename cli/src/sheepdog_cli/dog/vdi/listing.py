@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from typer import Typer
 
@@ -23,7 +24,7 @@ from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import minute_text, print_json
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, column_width, complain, name_bytes, name_text, pad
 from sheepdog_cli.dog.vdi.common import flag_of
 from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.options import Labels, Oid, OptionalName
@@ -35,7 +36,24 @@ from sheepdog_cli.sizes import format_size
 HEADING = "  Name        Id    Size    Used  Shared    Creation time   VDI id  Copies  Tag   Block Size Shift\n"
 THIN_HEADING = HEADING.replace("    Used  Shared", "      Used Exclusive")
 
+NAME_WIDTH, TAG_WIDTH = 8, 13
+
 app = Typer()
+
+
+class _Row(NamedTuple):
+    """A line of the list, whose name and tag are not padded yet. Of a raw line, ``start`` has everything."""
+
+    start: str
+    name: str = ""
+    middle: str = ""
+    tag: str = ""
+    shift: int = 0
+
+    def line(self, name_width: int, tag_width: int) -> str:
+        if not self.middle:
+            return self.start
+        return f"{self.start}{pad(self.name, name_width)} {self.middle} {pad(self.tag, -tag_width)} {self.shift:3d}\n"
 
 
 @app.command("list", context_settings=classic("aprhoT"))
@@ -50,8 +68,18 @@ def list_volumes(
     """List volumes and snapshots."""
     name = None if given is None else name_bytes(given)
     spaces = measured(session, TERMINAL_WAIT_MS) if sys.stdout.isatty() and not (raw or as_json) else None
-    if not (raw or as_json):
-        sys.stdout.write(HEADING if spaces is None else THIN_HEADING)
+    heading = "" if raw or as_json else HEADING if spaces is None else THIN_HEADING
+    aligned = bool(heading) and sys.stdout.isatty()  # the widths are known only at the end
+    if not aligned:
+        sys.stdout.write(heading)
+    rows: list[_Row] = []
+
+    def show(row: _Row) -> None:
+        if aligned:
+            rows.append(row)
+        else:
+            sys.stdout.write(row.line(NAME_WIDTH, TAG_WIDTH))
+
     if oid is not None and not is_data(oid):
         raise Quit(EXIT_FAILURE)
     asked = wanted(label)
@@ -71,7 +99,7 @@ def list_volumes(
         if as_json:
             documents.append(_document(walked, payload, its, walked.header.name in cached))
         else:
-            sys.stdout.write(_row(walked, payload, raw, spaces))
+            show(_row(walked, payload, raw, spaces))
     for vdi in absent(session, unread):
         if oid is not None or (name is not None and vdi.name != name):
             continue
@@ -80,16 +108,22 @@ def list_volumes(
         if as_json:
             documents.append(_absent_document(vdi))
         else:
-            sys.stdout.write(_absent_row(vdi, raw, 7 if spaces is None else 9))
+            show(_absent_row(vdi, raw, 7 if spaces is None else 9))
             if vdi.away:
                 complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
     if as_json:
         add_space(session, documents)
         add_classes(session, documents)
         print_json(documents)
+    elif aligned:
+        names = column_width((row.name for row in rows), NAME_WIDTH)
+        tags = column_width((row.tag for row in rows), TAG_WIDTH)
+        heading = heading.replace("Name", "Name" + " " * (names - NAME_WIDTH))
+        sys.stdout.write(heading.replace("Tag", "Tag" + " " * (tags - TAG_WIDTH)))
+        sys.stdout.writelines(row.line(names, tags) for row in rows)
 
 
-def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | None) -> str:
+def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | None) -> _Row:
     header = walked.header
     own, shared = walked.counts()
     size = format_size(header.vdi_size if payload is None else payload, raw)
@@ -101,7 +135,7 @@ def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | Non
     created = header.create_time >> 32
     flag = flag_of(header)
     if raw:
-        return (
+        return _Row(
             f"{'=' if flag == ' ' else flag} {escaped(name)} {snap_id} {size} {used} {inherited} {created} "
             f"{header.vdi_id:x} {copies} {tag} {header.block_size_shift}\n"
         )
@@ -110,10 +144,8 @@ def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | Non
     space = f"{used:>7} {inherited:>7}"
     if spaces is not None:
         space = space_cells(spaces, header.vdi_id, (own + shared) << header.block_size_shift)
-    return (
-        f"{flag}{mark}{pad(name, 8)} {snap_id:5d} {size:>7} {space} {when}  "
-        f"{header.vdi_id:7x} {copies:>6} {pad(tag, -13)} {header.block_size_shift:3d}\n"
-    )
+    middle = f"{snap_id:5d} {size:>7} {space} {when}  {header.vdi_id:7x} {copies:>6}"
+    return _Row(flag + mark, name, middle, tag, header.block_size_shift)
 
 
 def escaped(name: str) -> str:
@@ -121,15 +153,13 @@ def escaped(name: str) -> str:
     return "".join("\\" + letter if letter in " \t\\" else letter for letter in name)
 
 
-def _absent_row(vdi: AbsentVdi, raw: bool, width: int) -> str:
+def _absent_row(vdi: AbsentVdi, raw: bool, width: int) -> _Row:
     snap_id = vdi.snap_id if vdi.snapshot else 0
     copies, name = redundancy_text(vdi.copies, vdi.policy), name_text(vdi.name)
     if raw:
-        return f"! {escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n"
-    return (
-        f"! {pad(name, 8)} {snap_id:5d} {'?':>7} {'?':>{width}} {'?':>{width}} {vdi.state:16}  "
-        f"{vdi.vid:7x} {copies:>6} {'':13} {vdi.shift:3d}\n"
-    )
+        return _Row(f"! {escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n")
+    middle = f"{snap_id:5d} {'?':>7} {'?':>{width}} {'?':>{width}} {vdi.state:16}  {vdi.vid:7x} {copies:>6}"
+    return _Row("! ", name, middle, "", vdi.shift)
 
 
 def _absent_document(vdi: AbsentVdi) -> dict[str, object]:

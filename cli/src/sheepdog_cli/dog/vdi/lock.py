@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 
 from typer import Typer
 
 from sheepdog.client import admin, volume
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_state import LockState, SharedState, VdiState
 from sheepdog.wire.opcodes import Op
@@ -18,6 +20,7 @@ from sheepdog_cli.dog.session import (
     EXIT_SYSTEM,
     Session,
     classic_words,
+    column_width,
     ending,
     fail,
     name_bytes,
@@ -31,7 +34,6 @@ from sheepdog_cli.dog.vdi.walk import walk
 
 LOCK_NORMAL = 0
 LOCK_SHARED = 1
-HEADING = "  Name         Id  VDI id  Tag            Owner node(s)\n"
 
 app = Typer(
     name="lock",
@@ -63,14 +65,18 @@ def list_locks(session: Session, as_json: Json = False) -> None:
     """List the locked volumes."""
     states = _states(session)
     out = sys.stdout.write
+    locked = {vid for vid, state in states.items() if state.lock_state is not LockState.UNLOCKED}
+    headers: Iterable[InodeHeader] = (one.header for one in walk(session, maps=True) if one.header.vdi_id in locked)
+    names, tags = 8, 13
+    if sys.stdout.isatty():
+        headers = list(headers)
+        names = column_width((name_text(header.name) for header in headers), names)
+        tags = column_width((name_text(header.tag) for header in headers), tags)
     if not as_json:
-        out(HEADING)
+        out(f"  {'Name':{names}}     Id  VDI id  {'Tag':{tags}}  Owner node(s)\n")
     documents = []
-    for walked in walk(session, maps=True):
-        header = walked.header
-        state = states.get(header.vdi_id)
-        if state is None or state.lock_state is LockState.UNLOCKED:
-            continue
+    for header in headers:
+        state = states[header.vdi_id]
         snap_id = header.snap_id if header.is_snapshot else 0
         name, tag = name_text(header.name), name_text(header.tag)
         owners = _owners(state)
@@ -86,7 +92,7 @@ def list_locks(session: Session, as_json: Json = False) -> None:
                 }
             )
             continue
-        out(f"{flag_of(header)} {pad(name, 8)}  {snap_id:5d}  {header.vdi_id:6x}  {pad(tag, 13)} ")
+        out(f"{flag_of(header)} {pad(name, names)}  {snap_id:5d}  {header.vdi_id:6x}  {pad(tag, tags)} ")
         for node, word in owners:
             out(f" {node_text(node)}" + (f"({word})" if word else ""))
         out("\n")

@@ -17,7 +17,18 @@ from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_cli.dog.management import api_name, cluster, failing
 from sheepdog_cli.dog.options import Force, Json, Raw
 from sheepdog_cli.dog.output import QUESTION, confirm, minute_text, print_json
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, EXIT_USAGE, Quit, Session, fail, misuse, name_text, pad
+from sheepdog_cli.dog.session import (
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    EXIT_USAGE,
+    Quit,
+    Session,
+    column_width,
+    fail,
+    misuse,
+    name_text,
+    pad,
+)
 from sheepdog_cli.dog.vdi.delete import wait_freed
 from sheepdog_cli.sizes import format_size
 
@@ -38,10 +49,11 @@ def list_trash(session: Session, raw: Raw = False, as_json: Json = False) -> Non
     elif not entries:
         out("The trash is empty.\n" if retention_s else "The trash is off; 'dog vdi trash keep 7d' turns it on.\n")
     else:
-        out(f"{'Name':16}  {'Size':>7}  {'Deleted':16}  {'Expires':16}  Id\n")
+        width = column_width(map(_name, entries), 16)
+        out(f"{'Name':{width}}  {'Size':>7}  {'Deleted':16}  {'Expires':16}  Id\n")
         for entry in entries:
             times = f"{minute_text(entry.deleted)}  {minute_text(entry.expires)}"
-            out(f"{pad(_name(entry), 16)}  {format_size(entry.size_bytes):>7}  {times}  {entry.id}\n")
+            out(f"{pad(_name(entry), width)}  {format_size(entry.size_bytes):>7}  {times}  {entry.id}\n")
 
 
 @app.command("restore")

@@ -47,11 +47,15 @@ class DiskOperations:
         return await self._each(request, self._backend.unplug)
 
     async def _each(self, request: Request, change: Callable[[str], Awaitable[None]]) -> Response:
-        changed = False
+        """A client that pads its paths with NUL bytes gets the reason for each refusal, as far as they fit."""
+        changed, refusals = False, []
         for path in unpack_paths(request.body):
             try:
                 await change(path)
                 changed = True
             except SheepdogError as error:
                 logger.warning("disk %s: %s", path, error)
-        return Response(Result.SUCCESS if changed else Result.UNKNOWN)
+                refusals.append(str(error) if path in str(error) else f"{path}: {error}")
+        room = len(request.body) if bytes(request.body[-2:]) == bytes(2) else 0
+        reasons = "\0".join(refusals).encode(errors="surrogateescape")[:room]
+        return Response(Result.SUCCESS if changed else Result.UNKNOWN, body=reasons)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 
@@ -109,13 +110,14 @@ def _print_all(found: list[tuple[Backup, int]], *, raw: bool, as_json: bool) -> 
         print_json([{**_document(backup), "backups": count} for backup, count in found])
         return
     column = _cluster_column(backup for backup, _ in found)
+    width = max([24, *(len(os.fsencode(as_text(backup.name))) for backup, _ in found if sys.stdout.isatty())])
     if not raw:
-        heading = "Name                         Size     Used  Backups  Newest" + " " * 34 + column("Cluster")
+        heading = f"{'Name':{width}}     Size     Used  Backups  Newest" + " " * 34 + column("Cluster")
         sys.stdout.write(heading.rstrip() + "\n")
     for backup, count in found:
         size, used = (format_size(number, raw) for number in (backup.size_bytes, backup.used_bytes))
         if raw:
             sys.stdout.write(f"{as_text(backup.name)} {size} {used} {count} {round(backup.time)} {backup.run}\n")
         else:
-            line = f"{pad(backup.name, 24)}  {size:>7}  {used:>7}  {count:>7}  {shown_time(backup.time)}  {backup.run}"
-            sys.stdout.write(f"{line}{column(backup.cluster)}\n")
+            line = f"{pad(backup.name, width)}  {size:>7}  {used:>7}  {count:>7}  {shown_time(backup.time)}"
+            sys.stdout.write(f"{line}  {backup.run}{column(backup.cluster)}\n")
