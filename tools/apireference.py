@@ -85,6 +85,7 @@ CHAPTERS = {
         "sheepdog.toolkit.options",
         "sheepdog.toolkit.textfiles",
         "sheepdog.toolkit.directories",
+        "sheepdog.toolkit.file_access",
     ),
     "Nodes, objects and placement": (
         "sheepdog.model.node",

@@ -1,4 +1,4 @@
-"""Damages one file of one node after another, while a guest checks every byte. For ``test_damaged_files``."""
+"""Damages files of one node, alone or in groups, while a guest checks every byte. For ``test_damaged_files``."""
 
 import os
 import random
@@ -26,6 +26,18 @@ SIZE = 16 * MiB
 WRITTEN = 128 * BLOCK  # at the start of each object; the rest stays zeros
 WAIT_S = 120
 DAMAGES = ("deleted", "empty", "cut short", "bit flipped", "older copy", "unreadable")
+GROUP_DAMAGES = ("deleted", "empty", "zero-filled")
+GROUPS = {
+    "write log": ("strip_log*",),
+    "write log and manifest": ("strip_log*", "manifest", "copies/manifest"),
+    "index": ("obj/packs/index.db*",),
+    "checksums and write log": ("obj/packs/sums.*", "sums/state", "strip_log*"),
+    "raft log": ("raft/*",),
+    "metadata": ("metadata", "copies/metadata"),
+    "epochs": ("epoch/*", "copies/epoch-*"),
+    "recovery": ("recovery.*", "copies/recovery.state"),
+    "identity and write log": ("identity", "copies/identity", "manifest", "copies/manifest", "strip_log*"),
+}
 MOMENTS = ("running", "stopped", "killed", "shut down")
 
 
@@ -79,6 +91,11 @@ def damage(path, how, older, chance):
         return how
     if not regular or not path.stat().st_size:
         return ""
+    if how == "zero-filled":
+        size = path.stat().st_size
+        os.truncate(path, 0)
+        os.truncate(path, size)
+        return how
     begin, length = chance.choice(written_blocks(path) or [(0, 1)])
     at = 0 if how == "empty" else begin + chance.randrange(length)
     with open(path, "r+b") as file:
@@ -228,6 +245,10 @@ class Scene:
             self.cluster.dog("cluster", "shutdown")
             for sheep in self.cluster.sheep:
                 sheep.end(signal.SIGCONT)
+        elif moment == "all killed":
+            for step in (self.cluster.pause, self.cluster.kill):
+                for sheep in self.cluster.sheep:
+                    step(sheep.index)
         else:
             self.victim.end(signal.SIGKILL if moment == "killed" else signal.SIGTERM)
 
@@ -321,6 +342,29 @@ class Scene:
             shutil.rmtree(left)  # the node has not needed this file
         if self.lost:
             self._begin()
+
+    def group_round(self, group, how, moment):
+        """As ``round``, for all files of one of the ``GROUPS`` at once."""
+        self.work()
+        self.end(moment)
+        paths = [path for pattern in GROUPS[group] for path in self.victim.directory.glob(pattern)]
+        print(f"{group}, {how}, {moment}: {[path.name for path in paths if damage(path, how, (), self.chance)]}")
+        self.start()
+        self.check()
+
+    def start_without_access(self, name):
+        """The stopped victim may not open that file. Returns what it says, after it has ended."""
+        path = self.victim.directory / name
+        mode = path.stat().st_mode
+        unprivileged = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search", "--inh-caps", "-all"]
+        path.chmod(0)
+        try:
+            command = [*(unprivileged if os.geteuid() == 0 else ()), *self.victim.process.args]
+            ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        finally:
+            path.chmod(mode)
+        assert ended.returncode == 1, ended
+        return ended.stdout + ended.stderr
 
     def flip_blocks(self, *, of_data):
         """One bit in every block of the victim's data objects, or of its inodes and ledgers."""

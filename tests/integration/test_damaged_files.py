@@ -1,4 +1,4 @@
-"""Any damage to any one file of a node costs at most that node's replicas.
+"""Any damage to one file of a node, or to a group of them, costs at most that node's replicas.
 
 The files are those that the node has on its disk, so a new one takes part by itself. With three replicas and with 2:1,
 the guest sees neither an error nor a wrong byte, and the cluster returns to full redundancy, at most after the operator
@@ -9,7 +9,7 @@ import os
 import random
 
 import pytest
-from file_damage import DAMAGES, MOMENTS, Scene
+from file_damage import DAMAGES, GROUP_DAMAGES, GROUPS, MOMENTS, Scene
 from recovery_scenes import fill
 from scenes import MiB, read, read_all, write
 
@@ -38,6 +38,34 @@ def test_the_files_of_the_store(fresh_cluster):
     scene.round("obj/packs/N.pack", "deleted", "running")
     scene.round("obj/packs/index.db-wal", "empty", "killed")
     scene.round("obj/packs/sums.db-wal", "bit flipped", "killed")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_groups_of_files_after_a_crash_of_all_nodes(fresh_cluster):
+    """First the node may not open some of its files, and replaces none. Then it loses several at once."""
+    scene = scene_with(fresh_cluster, "3")
+    scene.end("all killed")
+    for name in ("obj/packs/index.db", "strip_log0", "metadata"):
+        assert f"{name}: Permission denied" in scene.start_without_access(name)
+    scene.start()
+    assert not list(scene.victim.directory.glob("obj/packs/damaged-*"))
+
+    scene.group_round("write log and manifest", "deleted", "all killed")
+    scene.group_round("epochs", "zero-filled", "all killed")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("how", GROUP_DAMAGES)
+@pytest.mark.parametrize("moment", ["all killed", "killed", "shut down"], ids=lambda words: words.replace(" ", "_"))
+@pytest.mark.parametrize("redundancy", ["3", "2:1"])
+def test_every_group(fresh_cluster, redundancy, moment, how):
+    """Each group of files in turn. ``SHEEPDOG_DAMAGE_FILES`` limits that to the groups with that text."""
+    scene = scene_with(fresh_cluster, redundancy, moment, how)
+    for group in GROUPS:
+        if os.environ.get("SHEEPDOG_DAMAGE_FILES", "") in group:
+            scene.group_round(group, how, moment)
 
 
 @pytest.mark.slow

@@ -300,8 +300,9 @@ def test_epoch_that_only_the_absent_host_logged(order):
         scene = await Scene(simulation).build(3, 3)
         epoch = scene.sheep(2).state.epoch + 1
         scene.sheep(1).control.membership.log.write = lambda *_: trio.sleep_forever()
+        scene.sheep(2).control.membership._record_epoch = lambda _: trio.sleep_forever()
         await simulation.kill(0, power=True)
-        await simulation.until(lambda: scene.sheep(2).state.epoch == epoch, "the next epoch")
+        await simulation.until(lambda: epoch in scene.nodes[2].storedir.epochs(), "the next epoch")
         await scene.crash()
         await scene.start(0, 1)
         await simulation.settled()
@@ -367,7 +368,7 @@ def test_return_that_the_outage_cuts_off(stopped):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["member", "earlier member", "second crash", "late network"])
+@pytest.mark.parametrize("case", ["member", "earlier member", "second crash", "no data path"])
 def test_vote_before_the_join(monkeypatch, case):
     """A crashed voter starts. Its vote lets the last host continue alone, which is gone before the voter has joined."""
     joins, join = trio.Event(), MemoryDriver.join
@@ -383,9 +384,9 @@ def test_vote_before_the_join(monkeypatch, case):
         await simulation.kill(1 if case == "earlier member" else 0)
         await trio.sleep(10)
         await simulation.kill(0 if case == "earlier member" else 1)
+        if case == "no data path":
+            monkeypatch.setattr(Probes, "_call_afresh", lambda *_: trio.sleep_forever())
         with monkeypatch.context() as patch:
-            if case == "late network":
-                patch.setattr(Probes, "_call_afresh", lambda *_: trio.sleep_forever())
             patch.setattr(MemoryDriver, "join", join_later)
             await simulation.restart(1)
             await trio.sleep(10)
@@ -401,10 +402,26 @@ def test_vote_before_the_join(monkeypatch, case):
         await trio.sleep(2 * GRACE_S)
 
         assert scene.waits(0) or await scene.read() == {b"2"}
-        assert f"with the vote of {scene.nodes[1].address}" in await obstacle(scene)
+        assert f"{scene.nodes[2].address} has continued in epoch" in await obstacle(scene)
         await scene.start(2)
         await simulation.settled()
         assert await scene.read() == {b"2"}
+
+    run(scenario)
+
+
+def test_absent_host_without_a_record():
+    """The voters have lost their records, or the host runs an older release. That proves nothing."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        await scene.crash()
+        simulation.cluster.epochs = {}
+        await scene.start(0, 1)
+        await trio.sleep(GRACE_S + 5)
+
+        assert scene.waits(0)
+        assert f"no record of the last epoch of {scene.nodes[2].address}" in await advice(scene)
 
     run(scenario)
 
@@ -420,7 +437,6 @@ def test_vote_for_hosts_that_are_present():
         await simulation.kill(1)
         await simulation.restart(1)
         await trio.sleep(0.5)
-        assert scene.nodes[1].identity.record.voted_with == scene.nodes[2].address
         await scene.crash()
         await trio.sleep(60)
         await scene.start(1, 2)

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from sheepdog.errors import SheepdogError
+from sheepdog.daemon.admin.admin import FORCE_RECOVER
+from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.testing.simulation.cluster import SimulatedSheep
 
 from .guests import BLOCK, Guest, MiB
@@ -67,7 +68,7 @@ def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, p
 
 @pytest.mark.slow
 def test_power_cut_right_after_the_first_lone_write(monkeypatch):
-    """The witness is slow to hear that a host has left. The write waits for it, so that it knows after the outage."""
+    """The witness is slow to hear that a host has left. The voters know of the write's epoch all the same."""
 
     async def scenario(simulation):
         await cluster(simulation, monkeypatch)
@@ -107,6 +108,7 @@ def test_epoch_that_the_witness_never_stored(monkeypatch):
         scene = Scene(simulation)
         epoch = scene.sheep(1).state.epoch + 1
         scene.sheep(WITNESS).control.membership._handle = lambda _: trio.sleep_forever()
+        scene.sheep(1).control.membership._record_epoch = lambda _: trio.sleep_forever()
         await simulation.kill(0, power=True)
         await simulation.until(lambda: epoch in simulation.nodes[1].storedir.epochs(), "the next epoch")
         await scene.crash()
@@ -122,5 +124,78 @@ def test_epoch_that_the_witness_never_stored(monkeypatch):
         await scene.start(0)
         await simulation.settled()
         assert [await read(simulation, number) for number in (0, 1)] == [NEW, NEW]
+
+    run(scenario, setup="init")
+
+
+def cut_data_path(simulation, one, other):
+    simulation.network.partition([simulation.nodes[one].node.id.host], [simulation.nodes[other].node.id.host])
+
+
+def test_broken_path_to_the_witness(monkeypatch):
+    """Health reports it although no request needs it, and the host behind it continues when the other one fails."""
+
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        guest = await Guest.open(simulation.nodes[1])
+        cut_data_path(simulation, 1, WITNESS)
+        await trio.sleep(35)
+        problems = (await api(simulation, 0).health()).problems
+        assert [one.about for one in problems if "witness" in one.text] == ["network"]
+
+        await simulation.kill(0, power=True)
+        with trio.fail_after(20):
+            await guest.write(0, NEW)
+
+    run(scenario, setup="init")
+
+
+def test_the_newer_host_is_given_up(monkeypatch):
+    """The survivor's older data stays unreadable until the operator removes that host, and is told what that costs."""
+
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        lost = simulation.nodes[1].address
+        guest = await Guest.open(simulation.nodes[1])
+        await simulation.kill(0, power=True)
+        await guest.write(0, NEW)
+        await trio.sleep(2)
+        await simulation.kill(1, power=True)
+        await Scene(simulation).start(0)
+        await trio.sleep(20)
+        await Scene(simulation).sheep(0).control.sequencer.submit(FORCE_RECOVER)
+        await trio.sleep(10)
+        assert await read(simulation, 0) is None
+
+        with pytest.raises(RequestError, match="may be out of date or incomplete: disk"):
+            await api(simulation, 0).remove_host(lost, lost=True)
+        await api(simulation, 0).remove_host(lost, lost=True, force=True)
+        await trio.sleep(5)
+
+        assert await read(simulation, 0) == OLD
+        assert Scene(simulation).sheep(0).recovery.whole()
+
+    run(scenario, setup="init")
+
+
+def test_forced_start_without_the_last_epoch(monkeypatch):
+    """No present host has logged the epoch in which the lost one served alone. The removal names the volume anyway."""
+
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        scene, guest = Scene(simulation), await Guest.open(simulation.nodes[1])
+        scene.sheep(WITNESS).control.membership._handle = lambda _: trio.sleep_forever()
+        await simulation.kill(0, power=True)
+        with trio.fail_after(20):
+            await guest.write(0, NEW)
+        await scene.crash()
+        await scene.start(0, WITNESS)
+        await trio.sleep(15)
+        assert scene.waits(0)
+        await scene.sheep(0).control.sequencer.submit(FORCE_RECOVER)
+        await trio.sleep(10)
+
+        with pytest.raises(RequestError, match="may be out of date: disk"):
+            await api(simulation, 0).remove_host(simulation.nodes[1].address, lost=True)
 
     run(scenario, setup="init")

@@ -170,6 +170,7 @@ from sheepdog.model.sizes import format_size, volume_bytes
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
     from sheepdog.toolkit.directories import exchange_names, remove_path, sync_directory
+    from sheepdog.toolkit.file_access import check_access, inaccessible, is_inaccessible
     from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
     from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
     from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, Ticket, new_ticket
@@ -220,6 +221,9 @@ _LATE = {
     "held": "sheepdog.toolkit.held",
     "Reserve": "sheepdog.toolkit.reserve",
     "remove_path": "sheepdog.toolkit.directories",
+    "check_access": "sheepdog.toolkit.file_access",
+    "inaccessible": "sheepdog.toolkit.file_access",
+    "is_inaccessible": "sheepdog.toolkit.file_access",
     "filesystem_of": "sheepdog.toolkit.linux",
     "read_cached": "sheepdog.toolkit.linux",
     "gather_strips": "sheepdog.toolkit.stripes",
@@ -468,6 +472,7 @@ __all__ = [
     "attribute_oid",
     "audit",
     "btree_oid",
+    "check_access",
     "check_size",
     "completed",
     "connect_tls",
@@ -484,11 +489,13 @@ __all__ = [
     "held",
     "hookimpl",
     "in_order",
+    "inaccessible",
     "index_of",
     "inode_oid",
     "is_attribute",
     "is_btree",
     "is_data",
+    "is_inaccessible",
     "is_inode",
     "is_ledger",
     "is_overlay",

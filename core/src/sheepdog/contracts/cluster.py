@@ -12,7 +12,7 @@ follows its ``Left``. A dead member's ``Left`` appears within ``ClusterDriver.de
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -107,6 +107,21 @@ class ClusterSession(ABC):
         as ``broadcast``.
         """
 
+    async def record_epoch(self, ctime: int, epoch: int) -> None:
+        """Stores with a majority of the voters that this node is about to serve in that epoch (since API 1.4).
+
+        A driver without built-in voters does nothing.
+
+        :raises SessionLost: it may or may not have been stored.
+        """
+
+    def recorded_epochs(self) -> Mapping[str, tuple[int, int]]:
+        """The last arguments of each node's ``record_epoch``, by the node's address (since API 1.4).
+
+        It must leave out a node whose last call it may have lost, or that may have served without a call.
+        """
+        return {}
+
     async def replace_server(self, old: str | None, new: str) -> str:
         """Replaces the coordination server ``old`` with ``new`` while the cluster keeps running.
 
@@ -166,6 +181,12 @@ class ClusterDriver(ABC):
         :raises ConfigError: as ``servers``, or the address is invalid.
         """
         await self.servers(me)
+
+    async def vote(self, me: Node) -> None:
+        """Keeps this node's built-in server voting until cancelled, while the node is no member (since API 1.4).
+
+        It returns at once if the node has no vote, or cannot give it.
+        """
 
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:

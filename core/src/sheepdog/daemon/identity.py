@@ -8,7 +8,7 @@ copy. ``storage.disk_identity`` keeps the record in a file and extends it to the
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 # How the last membership ended, see ``HostRecord.ending``.
@@ -35,7 +35,8 @@ class HostRecord:
     :param ending: ``CRASHED`` is stored while the sheep serves, so it is what remains after a crash. ``LEFT`` means
         that the cluster may have continued without this sheep. ``SHUT_DOWN`` means that all members stopped together.
     :param seen: what each host has announced, by address.
-    :param voted_with: the running hosts that may have had this one's vote since it served last, separated by blanks.
+    :param epoch: the epoch log of a thin node reaches at least so far.
+    :param files: the state files that the node must have, separated by blanks (``storage.manifest``).
     """
 
     ctime: int = 0
@@ -45,7 +46,8 @@ class HostRecord:
     incomplete: bool = False
     ending: str = LEFT
     seen: Mapping[str, Seen] = field(default_factory=dict)
-    voted_with: str = ""
+    epoch: int = 0
+    files: str = ""
 
 
 class Identity:
@@ -73,13 +75,6 @@ class Identity:
         """
         self.record = record
         self.accepted = self.disks_moved = self.disk_lost = self.disk_outdated = False
-
-    def save_votes(self, voted_with: str) -> None:
-        """Stores that field of the record, and nothing else. The sheep may not have checked its directories yet.
-
-        :raises ConfigError: as ``save``.
-        """
-        self.record = replace(self.record, voted_with=voted_with)
 
     def disk_added(self, path: str) -> None:
         """The empty directory is a disk of this host, also after a restart."""

@@ -41,6 +41,7 @@ from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
@@ -113,6 +114,8 @@ async def _run_sheep(
     if not config.gateway:
         config = replace(config, disks=found.paths)
     storedir.prepare()
+    if check_history(storedir, found.host, accepted=found.accepted):
+        directories.disk_lost = directories.disk_outdated = True
     notes = FileNotes(config.base)
     identity = node_id(config, driver)
     disk_config = storedir.read_config(upgrade=config.upgrade)

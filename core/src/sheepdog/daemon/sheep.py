@@ -11,6 +11,7 @@ started by ``process.py``.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import astuple, dataclass, field, replace
@@ -37,6 +38,7 @@ from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.cluster.connectivity import Connectivity
 from sheepdog.daemon.cluster.crash_watch import CrashWatch
+from sheepdog.daemon.cluster.standby_paths import StandbyPaths
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
@@ -50,6 +52,7 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.recovery.removals import nodes_removed
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
 from sheepdog.daemon.requests.fencing import hello_request
@@ -85,6 +88,7 @@ from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId
+from sheepdog.model.settings import REMOVED
 from sheepdog.plugins import Announcer
 from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
 from sheepdog.wire.extensions import ACCESS, SCRUB, START_REFUSED
@@ -231,9 +235,13 @@ class Sheep:
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
             modules=parts.modules, run_dog=parts.run_dog,
         )  # fmt: skip
-        membership = self.control.membership
+        membership, settings = self.control.membership, self.control.settings
+        settings.follow(
+            REMOVED, lambda _: nodes_removed(self.recovery, self.state, map(os.fsdecode, settings.of(REMOVED)))
+        )
         probes = Probes(self.state, self.peers, self.dispatcher)
         self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
+        self.standby_paths = StandbyPaths(self.state, probes, clock)
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
         self.damage = DamageWatch(
@@ -288,7 +296,7 @@ class Sheep:
             self._queues, self.scrubber.status, self.control.settings, self.peers.latencies,
         )  # fmt: skip
         self.directories = Directories(
-            self.state, self.control.membership, self.backend, self.peers, probes, self.control.censuses, clock,
+            self.state, self.control.membership, self.backend, self.peers, self.control.censuses, clock,
             parts.identity, parts.notes, self.stats, config.resume_after_s,
         )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
@@ -353,6 +361,7 @@ class Sheep:
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **self.damage.facts(),
+            **self.standby_paths.facts(),
         }
         facts |= await self.directories.facts()
         if Detail.LOADS in details:
@@ -445,6 +454,8 @@ class Sheep:
                 tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)
+                if self.config.witness:
+                    tasks.start_soon(self.standby_paths.run)
                 if self.parts.disk_watch is not None:
                     tasks.start_soon(self.parts.disk_watch.run, self.control.membership.leave)
                 front = transport.for_front_ends

@@ -17,6 +17,7 @@ from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
 from sheepdog.model.hosts import host_of
 from sheepdog.model.jobs import RUNNING, job_findings
+from sheepdog.model.path_health import path_findings
 from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
 from sheepdog.model.store_health import damage_findings, filesystem_notices
@@ -246,6 +247,7 @@ def _named(names: Sequence[str]) -> str:
 
 
 def _data_path(facts: Facts) -> Iterator[Problem]:
+    yield from (Problem(DEGRADED, "network", *finding) for finding in path_findings(dict(_answers(facts))))
     for name, health in _answers(facts):
         if not health["serving"]:
             continue

@@ -2,8 +2,8 @@
 
 Their formats are released, and most have no room for a checksum. A *seal* in an extended attribute therefore has the
 checksum and a serial number, and the file in ``copies/`` has the same seal in front of the same content. A reader takes
-the copy if the file is missing, unreadable, damaged or older. A file without a seal counts if it can be parsed, because
-an earlier release or the operator has written it.
+the copy if the file is missing, damaged or older, but not if it is merely inaccessible. A file without a seal counts
+if it can be parsed, because an earlier release or the operator has written it.
 
 Nothing is sealed or copied while the directory ``copies`` does not exist, as in a classic cluster.
 """
@@ -24,6 +24,7 @@ from xxhash import xxh3_64_intdigest
 from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+from sheepdog.toolkit.file_access import is_inaccessible
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,7 @@ PARSERS: dict[str, Callable[[bytes], object]] = {
     "config": DiskConfig.unpack,
     "features": json.loads,
     "identity": json.loads,
+    "manifest": json.loads,
     "node_config": bytes,
     "recovery.state": json.loads,
     "redundancy": cbor2.loads,
@@ -61,12 +63,19 @@ def _serial(seal: bytes, data: bytes) -> int:
     return serial if seal == _seal(serial, data) else 0
 
 
-def _read_copy(base: str, name: str) -> tuple[int, bytes]:
-    """Its serial, which is 0 if there is no intact one, and its content."""
-    with suppress(OSError), open(_copy_path(base, name), "rb") as file:
-        seal, data = file.read(_SEAL.size), file.read()
-        return _serial(seal, data), data
-    return 0, b""
+def _read_copy(base: str, name: str, *, needed: bool = False) -> tuple[int, bytes]:
+    """Its serial, which is 0 if there is no intact one, and its content.
+
+    :raises OSError: it is ``needed``, and inaccessible.
+    """
+    try:
+        with open(_copy_path(base, name), "rb") as file:
+            seal, data = file.read(_SEAL.size), file.read()
+    except OSError as error:
+        if needed and is_inaccessible(error):
+            raise
+        return 0, b""
+    return _serial(seal, data), data
 
 
 def _read_file(path: str) -> tuple[bytes, bytes]:
@@ -92,9 +101,10 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
     try:
         seal, data = _read_file(os.path.join(base, name))
     except (FileNotFoundError, NotADirectoryError):
+        serial, copy = _read_copy(base, name, needed=True)
         return (copy, "is missing") if serial else (None, "")
     except OSError as error:
-        if serial:
+        if serial and not is_inaccessible(error):  # the copy is not flushed, and may be older
             return copy, f"cannot be read ({error.strerror})"
         raise
     if not serial or data == copy:
@@ -108,7 +118,7 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
 def read_state_file(base: str, name: str) -> bytes | None:
     """The content of the file or of its copy; ``None`` if there is neither. Changes nothing.
 
-    :raises OSError: the file cannot be read, and has no copy.
+    :raises OSError: the file is inaccessible, or it cannot be read and has no copy.
     """
     return _choose(base, name)[0]
 

@@ -267,16 +267,3 @@ def test_label_after_short_writes(tmp_path, monkeypatch):
     assert read_label(str(tmp_path)) == label
     assert advance_label(str(tmp_path), label)
     assert read_label(str(tmp_path)) == label._replace(generation=2)
-
-
-def test_votes_are_stored_alone(host):
-    """A start that records its votes, and never serves, leaves what it has found out about the disks to the next."""
-    empty(host.two)
-    (host.two / "sheepdog-accept").touch()
-    identity = host.serve(generations=0)
-
-    identity.save_votes("10.0.0.2:7000")
-
-    again = host.serve(generations=0)
-    assert again.record == identity.record and again.record.voted_with == "10.0.0.2:7000"
-    assert identity.disk_lost and again.disk_lost

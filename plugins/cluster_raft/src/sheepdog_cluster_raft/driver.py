@@ -13,8 +13,9 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -32,9 +33,10 @@ from sheepdog.api import (
     ServiceSession,
 )
 from sheepdog_cluster_raft.asking import ask_voters, placed_among
+from sheepdog_cluster_raft.epochs import LOG_LOST, RECORDS, note_complete
 from sheepdog_cluster_raft.followed import read_followed, write_followed
 from sheepdog_cluster_raft.journal import stored_voters
-from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, record_entry
+from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, epoch_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions, checked_address
 from sheepdog_cluster_raft.replacing import replace_voter
 from sheepdog_cluster_raft.restoring import begin_alone
@@ -44,6 +46,7 @@ from sheepdog_cluster_raft.voters import Voters
 logger = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S = 1.0  # of one attempt to append; a leader that died never answers
+EPOCH_TIMEOUT_S = 0.2  # the same for the record of an epoch: guests wait for it, often just after the leader has left
 RETRY_DELAY_S = 0.05
 ASK_AGAIN_S = 0.2
 KEEP_VOTERS_S = 1.0
@@ -80,6 +83,9 @@ class RaftDriver(ServiceDriver):
 
         return await anyio.to_thread.run_sync(read)
 
+    async def vote(self, me: Node) -> None:
+        await self.session(me).vote()
+
     async def restore_quorum(self, me: Node, server: str) -> None:
         self._restored[:] = [checked_address(server)]
 
@@ -109,6 +115,7 @@ class RaftSession(ServiceSession):
         self._backlog: deque[Applied] = deque()
         self._arrived = anyio.Event()
         self._beats = 0
+        self._noted_complete = False
         self._sent_s: dict[int, float] = {}
         # session -> (number of its last beat, when that was applied here)
         self._heard: dict[bytes, tuple[int, float]] = {}
@@ -133,7 +140,7 @@ class RaftSession(ServiceSession):
             # not abandoned: what was started must be stopped
             await anyio.to_thread.run_sync(self._server.start, self._applied)
             tasks.start_soon(self.follow)
-            await self.enter(greeting)
+            await self.enter(greeting, (RECORDS,) if self._server.complete else (RECORDS, LOG_LOST))
         if self._joining.cancelled_caught:
             trouble = self._server.trouble if self._server is not None else None
             advice = "check that a majority is running, with the same secret"
@@ -141,6 +148,22 @@ class RaftSession(ServiceSession):
         self._restored.clear()
         tasks.start_soon(self.beat)
         tasks.start_soon(self._keep_voters)
+
+    async def vote(self) -> None:
+        """In place of ``begin``: runs the server of a voter until cancelled, and does not join."""
+        try:
+            options = await self._agreed(await anyio.to_thread.run_sync(self._options.placed, self.me.id.host))
+            if options.votes:
+                self._server = Server(options)
+                await anyio.to_thread.run_sync(self._server.start)
+                await anyio.sleep_forever()
+        except (ClusterUnavailable, ConfigError) as error:
+            logger.warning("this node cannot vote until it joins again: %s", error)
+        finally:
+            self.mailbox.close()
+            with anyio.move_on_after(self.disconnect_limit_s, shield=True):
+                await self.mailbox.run()
+                await self.disconnect()
 
     async def _keep_voters(self) -> None:
         """Stores the voters whenever they change, unless our own log has them."""
@@ -325,10 +348,22 @@ class RaftSession(ServiceSession):
             self.lose("the other members declared this node dead")
             self.check_lost()
 
+    async def record_epoch(self, ctime: int, epoch: int) -> None:
+        entry = epoch_entry(self.id, ctime, epoch, self._running.epochs.get(self.me.id.text, (0, 0)))
+        if not await self._put(entry, EPOCH_TIMEOUT_S):
+            self.lose("the other members declared this node dead")
+            self.check_lost()
+        if self._options.directory is not None and not self._noted_complete:
+            self._noted_complete = True
+            await anyio.to_thread.run_sync(note_complete, Path(self._options.directory), abandon_on_cancel=True)
+
+    def recorded_epochs(self) -> Mapping[str, tuple[int, int]]:
+        return self._running.epochs
+
     async def report_death(self, member: GroupMember) -> None:
         await self._put(record_entry(GroupState.leave_record(member.session)))
 
-    async def _put(self, entry: bytes) -> bool:
+    async def _put(self, entry: bytes, timeout_s: float = ANSWER_TIMEOUT_S) -> bool:
         """The entry was applied here. Whether its session was a member then.
 
         An attempt without an answer is repeated; the entry may then be in the log twice.
@@ -343,8 +378,9 @@ class RaftSession(ServiceSession):
                 answered.set()
 
             self._running.put(entry, lambda *args, answer=answer: self.mailbox.post(partial(answer, *args)))
-            with anyio.move_on_after(ANSWER_TIMEOUT_S):
+            with anyio.move_on_after(timeout_s):
                 await answered.wait()
+            timeout_s = min(2 * timeout_s, ANSWER_TIMEOUT_S)
             if answers and answers[0][0]:
                 return answers[0][1]
             await anyio.sleep(RETRY_DELAY_S)

@@ -29,7 +29,6 @@ the term and the index of the last entry, and the last committed voters. ``votin
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import struct
@@ -43,6 +42,7 @@ from typing import Any, NamedTuple, overload
 
 import cbor2
 
+from sheepdog.api import is_inaccessible
 from sheepdog_cluster_raft.files import VoterFiles, overwrite, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
@@ -72,6 +72,7 @@ class Frame(IntEnum):
     VOTE = 5
     SNAPSHOT = 6
     VOTERS = 7  # not in the journal
+    EPOCHS = 8  # only in a snapshot
 
 
 def pack(fields: list[Any]) -> bytes:  # Any: what CBOR takes
@@ -133,7 +134,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):  # that passes
+        if is_inaccessible(error):
             raise
         raise JournalDamaged(f"{path} cannot be read: {error.strerror}") from error
 
@@ -488,6 +489,13 @@ class Latest(NamedTuple):
         header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
         with suppress(OSError):
             overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=False)
+
+    @staticmethod
+    def is_stored(directory: Path) -> bool:
+        """Whether the directory has an intact one, of whichever voter."""
+        with suppress(OSError):
+            return len(list(frames((directory / LATEST).read_bytes()))) > 1
+        return False
 
     @classmethod
     def read(cls, directory: Path, address: str) -> Latest | None:

@@ -2,7 +2,7 @@
 
 Entries are CBOR arrays ``[version, kind, ...]``:
 
-* ``RECORD``: a record of ``sheepdog.api.GroupState``.
+* ``RECORD``: a record of ``sheepdog.api.GroupState``, and perhaps the epoch in which its sender serves (``epochs``).
 * ``BEAT session n position digest``: the session lives; its n-th sign of life. When it said so, the digest of all
   entries up to that position was this one.
 * ``DEATH session n``: nobody heard of the session after its n-th beat. It counts only if that is still its last beat in
@@ -33,6 +33,7 @@ from typing import Any
 import cbor2
 
 from sheepdog.api import PAYLOAD_BYTES_MAX, GroupState, RecordDamaged
+from sheepdog_cluster_raft.epochs import Epochs, after_join, pack_epochs, unpack_epochs
 from sheepdog_cluster_raft.files import VoterFiles
 from sheepdog_cluster_raft.journal import (
     RETRY_S,
@@ -93,6 +94,12 @@ def record_entry(record: bytes) -> bytes:
     return cbor2.dumps([ENTRY_VERSION, Kind.RECORD, record])
 
 
+def epoch_entry(session: bytes, ctime: int, epoch: int, instead_of: tuple[int, int]) -> bytes:
+    """The entry lowers the node's record only if that is ``instead_of``, so a late repetition undoes nothing."""
+    ignored = GroupState.send_record(session, 0, b"")  # that number counts as seen before
+    return cbor2.dumps([ENTRY_VERSION, Kind.RECORD, ignored, ctime, epoch, *instead_of])
+
+
 def beat_entry(session: bytes, number: int, mark: tuple[int, bytes]) -> bytes:
     return cbor2.dumps([ENTRY_VERSION, Kind.BEAT, session, number, *mark])
 
@@ -129,6 +136,7 @@ class ReplicatedLog(VotingLog):
         self.state = GroupState()
         self.beats: dict[bytes, int] = {}
         self.ended: dict[bytes, None] = {}  # sessions whose late entries mean nothing, oldest first
+        self.epochs: Epochs = {}
         self.failure: str | None = None  # why this copy of the log is none any more
         self._snapshot_failed_s: float | None = None
         self._journal: DurableJournal | None = None
@@ -208,7 +216,7 @@ class ReplicatedLog(VotingLog):
     def _snapshot_at(self, before: Entry, last: Entry) -> bytes:
         record = self.state.snapshot_record(b"", self.position)
         fields = [before, last, self.position, self.digest, record, self.beats, list(self.ended)]
-        return pack_snapshot(fields, self.lists.at(last[1]))
+        return pack_snapshot(fields, self.lists.at(last[1])) + pack_epochs(self.epochs)
 
     def stored_snapshot(self) -> bytes | None:
         return self._store.snapshot
@@ -241,6 +249,7 @@ class ReplicatedLog(VotingLog):
             fields, voters = unpack_snapshot(self._store.snapshot or b"", "the raft snapshot")
             before, last, position, digest, record, beats, ended = fields
             state, _ = GroupState.from_snapshot(record)
+            self.epochs = unpack_epochs(self._store.snapshot or b"")
         except (JournalDamaged, RecordDamaged, TypeError, ValueError) as error:
             # The library logs it and goes on, with a state that is not that of the log. We do not.
             self.failure = str(error)
@@ -317,6 +326,7 @@ class ReplicatedLog(VotingLog):
             kind = Kind(code)
             if kind is Kind.RECORD:
                 session, record = self._record(content)
+                self._note_epoch(session, before, rest)
             elif kind is not Kind.VOTERS:  # those count since they stand in the log
                 session, number = content, int(rest[0])
                 if kind is Kind.BEAT and session in before.members:
@@ -330,6 +340,17 @@ class ReplicatedLog(VotingLog):
         counted = session in self.state.members
         self._applied(Applied(self.position, kind, session, record, number, before, beats, counted, agrees))
         return counted
+
+    def _note_epoch(self, session: bytes, before: GroupState, fields: list[int]) -> None:
+        member = self.state.members.get(session)
+        if member is None:
+            return
+        if session not in before.members:
+            self.epochs = after_join(self.epochs, member)
+        elif fields:
+            node, (ctime, epoch, *instead_of) = member.node.id.text, fields[:4]
+            if self.epochs.get(node) in (None, tuple(instead_of)) or self.epochs[node] < (ctime, epoch):
+                self.epochs = {**self.epochs, node: (ctime, epoch)}
 
     def _record(self, record: bytes) -> tuple[bytes, bytes]:
         """The record took effect: its session, and the record itself or nothing if it comes too late."""

@@ -17,9 +17,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from sheepdog.api import ClusterUnavailable, ConfigError
+from sheepdog.api import ClusterUnavailable, ConfigError, check_access
+from sheepdog_cluster_raft.epochs import Epochs, is_complete
 from sheepdog_cluster_raft.files import LOCK, open_expendable
-from sheepdog_cluster_raft.journal import JournalDamaged, Latest
+from sheepdog_cluster_raft.journal import LATEST, JournalDamaged, Latest
 from sheepdog_cluster_raft.library import FAIL_REASON
 from sheepdog_cluster_raft.log import TICK_S, Applied, ReplicatedLog, voters_entry
 from sheepdog_cluster_raft.options import RaftOptions
@@ -27,6 +28,8 @@ from sheepdog_cluster_raft.voters import Voters
 
 logger = logging.getLogger(__name__)
 
+LOOK_S = 1.0
+UNCONNECTED_S = 10.0  # without a connection to a voter, before the status says so
 JOIN_S = 15.0  # an abandoned join must not keep its own thread, and with it the process, for ever
 
 
@@ -66,6 +69,10 @@ class Server:
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
         self._stopping = False
+        self.complete = True
+        """False if this voter may have forgotten entries that it has acknowledged (``epochs``)."""
+        self._unconnected_s: dict[str, float] = {}  # since when, by voter
+        self._looked_s = 0.0
         self._noted: Latest | None = None
         self._log: ReplicatedLog | None = None
         self._claimed = ExitStack()
@@ -82,8 +89,10 @@ class Server:
         """
         if applied is not None:
             self._applied = applied
-        claim(self._options, self._claimed)
         directory = self._options.directory
+        if self._options.votes and directory is not None:
+            check_access(Path(directory, name) for name in ("journal", "snapshot", "voters", LATEST))
+        claim(self._options, self._claimed)
         self._thread.start()
         self._started.wait()
         if isinstance(self._failure, JournalDamaged):
@@ -102,6 +111,8 @@ class Server:
     def _run(self) -> None:
         with contextlib.closing(self._claimed):
             try:
+                if self._options.votes and self._options.directory is not None:
+                    self.complete = is_complete(Path(self._options.directory))
                 self._log = ReplicatedLog(self._options, self._applied)
             except Exception as error:
                 # Whatever the library raises: who waits for the start must be told.
@@ -130,6 +141,7 @@ class Server:
             time.sleep(TICK_S)
             return
         self._note(log)
+        self._note_connections(log)
         try:
             log.doTick(TICK_S)
         except Exception:
@@ -151,6 +163,11 @@ class Server:
         if latest != self._noted:
             self._noted = latest
             latest.write(self._options.directory, log.address)
+
+    def _note_connections(self, log: ReplicatedLog) -> None:
+        if (now_s := time.monotonic()) - self._looked_s >= LOOK_S:
+            cut_off = (node.id for node in log.otherNodes if not log.isNodeConnected(node))
+            self._looked_s, self._unconnected_s = now_s, {one: self._unconnected_s.get(one, now_s) for one in cut_off}
 
     def _successor(self, log: ReplicatedLog) -> ReplicatedLog:
         """The log goes on as that of a voter if it was none, and the other way round."""
@@ -179,6 +196,11 @@ class Server:
         return self._log.voters if self._log is not None else Voters(0, self._options.voters)
 
     @property
+    def epochs(self) -> Epochs:
+        """As of the last entry that was applied. Callable from any thread."""
+        return self._log.epochs if self._log is not None else {}
+
+    @property
     def trouble(self) -> str | None:
         """What keeps the server from doing anything."""
         return self._log.trouble if self._log is not None else None
@@ -205,6 +227,7 @@ class Server:
         if log is None:
             return {}
         leader = log.leader
+        cut_off = sorted(one for one, at_s in self._unconnected_s.items() if self._looked_s - at_s > UNCONNECTED_S)
         return {
             "voters": ",".join(log.voters.addresses),
             "role": "voter" if log.votes else "follower",
@@ -213,6 +236,7 @@ class Server:
             "quorum": bool(log.hasQuorum),
             "applied": int(log.raftLastApplied),
             "log": len(log.entries),
+            **({"unconnected": ",".join(cut_off)} if cut_off else {}),
         }
 
     def request_stop(self) -> None:

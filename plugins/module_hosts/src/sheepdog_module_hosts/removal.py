@@ -84,7 +84,11 @@ class HostRemoval:
         if present:
             raise unsafe(f"{node_names(present)} is a running member; drain it, and remove it without --lost")
         if not force and (gap := await self._surveyor.loss(survey, {node.id for node in nodes})):
-            raise unsafe(f"{gap}. Start the nodes that are down; if that is impossible, --force gives the data up")
+            affected = survey.census.affected.get("unreadable")
+            volumes = f". These volumes may be out of date or incomplete: {affected}" if affected else ""
+            raise unsafe(
+                f"{gap}{volumes}. Start the nodes that are down; if that is impossible, --force gives the data up"
+            )
 
     async def _take_votes(self, survey: Survey, nodes: Collection[Node], away: Collection[NodeId]) -> None:
         """Each vote goes to a member that has none, in the zone with the fewest, or else is dropped."""

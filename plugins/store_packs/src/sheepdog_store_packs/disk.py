@@ -10,6 +10,7 @@ layout is cached.
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,8 +26,11 @@ from sheepdog.api import (
     Reserve,
     StoreDamaged,
     StoreFull,
+    check_access,
     file_io,
     filesystem_of,
+    inaccessible,
+    is_inaccessible,
 )
 from sheepdog_store_packs import salvage
 from sheepdog_store_packs.alarm import Alarm
@@ -44,6 +48,7 @@ PENDING_MANY = 1024  # changed layouts; so many are committed in the background
 PENDING_MAX = 4096  # with more, every change waits for a commit
 LOCKS = 256
 HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
+IN_USE = re.compile(r"[0-9a-f]{8}\.pack|(index|sums)\.db(-wal)?|sums\.end", re.ASCII)
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -65,6 +70,14 @@ def forget_packs(path: str) -> None:
         os.removexattr(path, HAD_PACKS)
 
 
+def _check_access(directory: str) -> None:
+    """:raises ConfigError: the node would take a file for damaged, although the host only denies access to it."""
+    check_access([directory], os.O_RDONLY)
+    with suppress(OSError):
+        names = [name for name in sorted(os.listdir(directory)) if IN_USE.fullmatch(name)]
+        check_access(os.path.join(directory, name) for name in names)
+
+
 class PackDisk:
     """Thread-safe under the rule in the module's docstring."""
 
@@ -73,7 +86,7 @@ class PackDisk:
 
         :param durable: a commit survives a power loss. Otherwise it only survives the process, and flushes nothing.
         :raises StoreError: the disk cannot be used.
-        :raises ConfigError: its index has a newer format, or there is no space to rewrite it.
+        :raises ConfigError: a file is inaccessible, the index has a newer format, or there is no space to rewrite it.
         """
         self.disk = disk
         self.durable = durable
@@ -108,6 +121,7 @@ class PackDisk:
         self._serial = 0
         self._next_oids: OidFilter | None = None  # while it is being filled
         disk.check()
+        _check_access(self.directory)
         try:
             self._open(verify=False)
         except StoreDamaged:
@@ -137,6 +151,8 @@ class PackDisk:
         except OSError as error:
             if error.errno in FULL and os.path.exists(path := os.path.join(directory, FILE)):
                 raise ConfigError(f"no space to rewrite {path}; free as much space as that file takes") from error
+            if is_inaccessible(error) and error.errno not in FULL and os.path.exists(os.path.join(directory, FILE)):
+                raise inaccessible(error, error.filename or directory) from error
             raise disk.trouble(error, f"opening {directory}") from error
         self.index = Index(disk, directory, self.alarm, durable=self.durable)
         try:

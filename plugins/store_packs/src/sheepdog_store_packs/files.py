@@ -26,6 +26,7 @@ from sheepdog.api import (
     StoreFull,
     Ticket,
     file_io,
+    is_inaccessible,
     native_io,
     new_ticket,
     read_cached,
@@ -111,7 +112,7 @@ class PackFiles:
 
     def _unusable(self, pack: int, error: OSError) -> StoreError:
         """The pack cannot be opened."""
-        if error.errno in BUSY or error.errno == errno.EROFS:
+        if error.errno in BUSY or is_inaccessible(error):
             return self._disk.trouble(error, f"opening {self.path(pack)}")
         return self._lose(pack, "is missing" if error.errno == errno.ENOENT else f"cannot be used: {error.strerror}")
 

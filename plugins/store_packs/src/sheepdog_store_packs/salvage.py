@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import errno
 import logging
+import mmap
 import os
 import re
 import sqlite3
 import struct
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, remove_path, sync_directory
+from sheepdog.api import ConfigError, is_inaccessible, remove_path, sync_directory
 from sheepdog_store_packs import inspection, records
 from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY, full_as_oserror
 from sheepdog_store_packs.inspection import ERRORS, Inspection
@@ -28,6 +29,7 @@ from sheepdog_store_packs.stamps import pack_numbers, read_stamp
 logger = logging.getLogger(__name__)
 
 VERIFIED_AT_START_BYTES = 32 << 20  # a larger index is verified in the background
+SPARE_DESCRIPTORS, SPARE_BYTES = 8, 64 << 20  # more than SQLite needs to read an intact index
 KEPT = re.compile(r"damaged-\d+\.(txt|db|db-wal|log[01])", re.ASCII)
 _UNFINISHED, _FINISHED = "index.tmp", "index.new"
 
@@ -80,7 +82,7 @@ def attempts(path: str) -> Iterator[AbstractContextManager[Inspection | None]]:
 def _inspected(path: str, *, with_log: bool = True) -> Iterator[Inspection | None]:
     connection = found = None
     try:
-        with suppress(*ERRORS), _raising_for_the_host():
+        with suppress(*ERRORS), _raising_for_the_host(path):
             connection = inspection.connect(path, with_log=with_log)
             found = Inspection(connection)
         yield found
@@ -90,15 +92,34 @@ def _inspected(path: str, *, with_log: bool = True) -> Iterator[Inspection | Non
 
 
 @contextmanager
-def _raising_for_the_host() -> Iterator[None]:
-    """A full disk, or a lock of another program, says nothing about the database."""
+def _raising_for_the_host(path: str) -> Iterator[None]:
+    """A full disk, a lock of another program, or a lack of memory or descriptors says nothing about the database."""
     try:
         with full_as_oserror():
             yield
     except sqlite3.OperationalError as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code == sqlite3.SQLITE_BUSY:
             raise OSError(errno.EAGAIN, "another program has locked the index") from error
+        if code == sqlite3.SQLITE_CANTOPEN and all(map(_is_no_obstacle, (path, path + LOG))):
+            _check_host(path)
+            raise OSError(errno.EACCES, f"SQLite says: {error}", path) from error
         raise
+
+
+def _is_no_obstacle(path: str) -> bool:
+    return os.path.isfile(path) or not os.path.lexists(path)
+
+
+def _check_host(path: str) -> None:
+    """SQLite reports a lack of descriptors or memory as it reports damage, so this asks the host for both.
+
+    :raises OSError: the host lacks them.
+    """
+    with ExitStack() as taken:
+        for _ in range(SPARE_DESCRIPTORS):
+            taken.callback(os.close, os.open(os.path.dirname(path), os.O_RDONLY | os.O_CLOEXEC))
+        mmap.mmap(-1, SPARE_BYTES, flags=mmap.MAP_PRIVATE).close()
 
 
 def why_unusable(directory: str, found: Inspection | None) -> str:
@@ -145,7 +166,9 @@ def mend_log(path: str) -> bool:
             file.seek(0)
             file.write(data)
         remove_path(path.removesuffix(LOG) + SHARED_MEMORY)
-    except OSError:
+    except OSError as error:
+        if is_inaccessible(error):
+            raise  # the next attempt would do without the commits in the log
         return False
     return True
 
@@ -167,6 +190,8 @@ def rewrite(directory: str, source: Inspection | None, reason: str) -> bool:
     :param reason: what is damaged; empty for a new disk and for a migration.
     :raises OSError: the old database is still in its place, or the next call of ``finish`` replaces it.
     """
+    if reason:
+        _check_host(os.path.join(directory, FILE))
     lost = None if source is None else _write(directory, source)
     if lost is None:
         _write(directory, None)

@@ -14,11 +14,9 @@ from sheepdog.daemon.cluster.generations import Activity, Generations
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.refusals import Refusals
 from sheepdog.daemon.cluster.resume import Resume
-from sheepdog.daemon.cluster.votes import Votes
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.recovery.notes import Notes
-from sheepdog.daemon.requests.probes import Probes
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
 
@@ -32,7 +30,6 @@ class Directories:
         membership: Membership,
         backend: Backend,
         peers: PeerCaller,
-        probes: Probes,
         censuses: Censuses,
         clock: Clock,
         identity: Identity,
@@ -50,15 +47,13 @@ class Directories:
         self.refusals = Refusals(state, clock)
         take_census = partial(censuses.take, fresh=False)
         self._resume = Resume(state, membership, self.generations.reports, take_census, clock, resume_after_s)
-        self._votes = votes = Votes(state, membership, self.generations, probes, bool(resume_after_s))
-        membership.guard = DirectoryCheck(state, membership, backend, peers, self.generations, self.refusals, votes)
+        membership.guard = DirectoryCheck(state, membership, backend, peers, self.generations, self.refusals)
 
     async def run(self) -> None:
         """Until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.generations.run)
             tasks.start_soon(self._resume.run)
-            tasks.start_soon(self._votes.run)
 
     async def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
         """For health: ``refused`` (address -> reason) and ``resume`` (see ``Resume.outlook``)."""

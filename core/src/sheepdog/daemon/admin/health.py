@@ -140,6 +140,7 @@ class Health:
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
+        ``broken_paths`` and ``established``: see ``StandbyPaths``.
         ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent

@@ -56,9 +56,6 @@ class Member:
 class DirectoryGuard:
     """Checks the directories of joiners and of this sheep; see ``directory_check``. This one accepts all of them."""
 
-    async def joining(self) -> None:
-        """This sheep is about to join, and so to vote."""
-
     def greeting(self) -> Fields:
         """What this sheep says about its directories when it joins."""
         return {}

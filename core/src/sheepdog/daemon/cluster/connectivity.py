@@ -10,7 +10,7 @@ works, and every write that needs the unreachable node would wait for ever. So:
 3. Every member computes the same smallest set of members from the reports (``model.partition``). Those leave by
    themselves, so they stop serving before the others go on, with any driver and without waiting for a lease.
 4. A sheep that left joins again after it has reached all members, and they have reached it, for a hold-down time. That
-   time doubles if the sheep has to leave again soon.
+   time doubles if the sheep has to leave again soon. It keeps voting meanwhile, so the members keep their quorum.
 
 Any change of epoch or status ends a survey, on every member at the same place in the order. So a joiner needs no state.
 Sheep of release 1.1 and older do not report: while one is a member, no survey ends, and no member leaves.
@@ -221,7 +221,7 @@ class Connectivity:
         self._membership.leave(
             f"the data path to {_names(sorted(cut_off))} is broken; check the network and the firewall for port "
             f"{self._state.me.id.port}",
-            self._wait_for_data_path,
+            partial(self._membership.voting_during, self._wait_for_data_path),
         )
 
     async def _wait_for_data_path(self) -> None:

@@ -20,7 +20,6 @@ from sheepdog.daemon.cluster.host_reports import Report
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.refusals import Refusals, tell_refusal
-from sheepdog.daemon.cluster.votes import Votes
 from sheepdog.daemon.identity import ACCEPT_FILE, is_unmounted
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
@@ -39,15 +38,11 @@ class DirectoryCheck(DirectoryGuard):
     _peers: PeerCaller
     _generations: Generations
     _refusals: Refusals
-    _votes: Votes
 
     def __post_init__(self) -> None:
         self._reports = self._generations.reports
         self._membership.extra("hosts", self._reports.export, self._reports.restore)
         self._membership.on_left(self._generations.member_left)
-
-    async def joining(self) -> None:
-        await self._votes.look()
 
     def greeting(self) -> Fields:
         return self._generations.greeting()

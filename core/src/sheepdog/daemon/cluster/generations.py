@@ -8,7 +8,7 @@ each other after a restart of all of them.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -62,7 +62,6 @@ class Generations:
     def __post_init__(self) -> None:
         self.reports = HostReports(self._state, self.identity.record.ctime, self.identity.record.seen)
         self._ending = self.identity.record.ending
-        self._voted_with = self.identity.record.voted_with
         self._serving = False
         self._has_served = self._finished = False
         self._reported: tuple[int, Activity] | None = None  # the epoch and the activity as of the last report
@@ -93,8 +92,7 @@ class Generations:
             lossy_epoch=self._activity().lossy_epoch,
             incomplete=record.incomplete or identity.disk_lost or identity.disk_outdated,
             ending=self._ending,
-            resume_after_s=self._resume_after_s,
-            voted_with=self._voted_with,
+            grace_s=self._resume_after_s,
         )
 
     def greeting(self) -> Fields:
@@ -117,22 +115,6 @@ class Generations:
         if self._failure and self.identity.record.ending == SHUT_DOWN:
             raise ConfigError(self._failure)
         self._wake.set()
-
-    async def vote_with(self, nodes: Iterable[NodeId]) -> None:
-        """Stores that these running hosts may continue with the vote of this one (``votes``)."""
-        async with self._saving:
-            self._voted_with = " ".join(sorted({*self._voted_with.split(), *(node.text for node in nodes)}))
-            try:
-                if self._voted_with != self.identity.record.voted_with:
-                    await self._backend.executor.run(partial(self.identity.save_votes, self._voted_with))
-            except SheepdogError as error:
-                logger.warning("the votes of this host cannot be stored: %s", error)
-
-    async def tell_votes(self) -> None:
-        """The members learn of the hosts that ``vote_with`` has added since the greeting."""
-        told = self.reports.members.get(self._state.me.id)
-        if told is not None and told.voted_with != self._voted_with and not self._serving:
-            await self._tell()
 
     def session_ended(self, *, on_purpose: bool) -> None:
         """:param on_purpose: the sheep gave up its membership, so the others may go on with its consent."""
@@ -204,7 +186,7 @@ class Generations:
     async def _advance(self) -> None:
         epoch, activity = self._state.epoch, self._activity()
         if not self._finished:
-            self._ending, self._voted_with = CRASHED, ""
+            self._ending = CRASHED
         await self._save(activity)
         if self._failure:
             return  # the next period tries again
@@ -227,7 +209,7 @@ class Generations:
             old = self.identity.record
             if not self._has_served or not self._state.ctime:
                 return False
-            record = replace(old, ending=self._ending, seen=dict(self.reports.seen), voted_with=self._voted_with)
+            record = replace(old, ending=self._ending, seen=dict(self.reports.seen))
             if activity is not None:
                 record = self._next(record, activity)
             elif record == old or old.ctime != self._state.ctime:
@@ -250,6 +232,7 @@ class Generations:
             generation=max(record.generation, self.reports.generation(address)) + 1,
             last_clean_epoch=activity.last_clean_epoch,
             incomplete=activity.incomplete,
+            epoch=self._state.epoch if self._state.thin and self._state.status is ClusterStatus.OK else 0,
         )
 
     async def _apply_report(self, fields: Fields, sender: NodeId) -> None:

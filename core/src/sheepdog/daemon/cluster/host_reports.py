@@ -29,7 +29,8 @@ class Report:
     :param former: the address under which the directory was used last, if that was another one.
     :param epoch: the newest epoch that the host took part in.
     :param lossy_epoch: the host has lost some of what it stored up to this epoch.
-    :param resume_after_s: its option ``--resume-after``; 0 without it.
+    :param grace_s: its option ``--resume-after``; 0 without it. Release 1.3 has another key for it, so a cluster with
+        both releases waits for all members: that release neither records its epochs nor looks at the records.
     """
 
     generation: int = 0
@@ -43,8 +44,7 @@ class Report:
     lossy_epoch: int = 0
     incomplete: bool = False
     ending: str = LEFT
-    resume_after_s: int = 0
-    voted_with: str = ""
+    grace_s: int = 0
 
     def pack(self) -> Fields:
         return asdict(self)

@@ -200,7 +200,6 @@ class Membership(SessionKeeper):
             self.state.install(epoch=epoch)
         if not self.gateway:
             await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
-        await self.guard.joining()
         self._nonce = self._random.getrandbits(64)  # tells one join from the next
         metadata, server = await self.metadata.greeting(), await self.own_server()
         states, unfinished = inventory(self.state.vdis)
@@ -527,6 +526,7 @@ class Membership(SessionKeeper):
             await self.metadata.settle()
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
+            await self._record_epoch(transfer.epoch)
         ring = self._ring()
         state.install(status=transfer.status, epoch=transfer.epoch, members=self._nodes(), ring=ring)
         if transfer.status is ClusterStatus.OK:
@@ -624,6 +624,7 @@ class Membership(SessionKeeper):
         self.epoch_nodes = ring.nodes
         await self.metadata.begin(epoch)
         await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
+        await self._record_epoch(epoch)
         await witnessed(self.log, epoch, old_ring, ring, self._witnesses)
         change()
         state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring)
@@ -635,7 +636,7 @@ class Membership(SessionKeeper):
             self.send_soon(messages.STAMP, e=self.log.stamp())
 
     def _witnesses(self) -> list[NodeId]:
-        others = () if self.gateway else self.members()
+        others = [one for one in self.members() if not (self.gateway or one.greeting.records_epochs)]
         return [one.node.id for one in others if one.greeting.witness and not self._is_leaving(one.node.id)]
 
     async def _resume(self) -> None:
@@ -643,6 +644,7 @@ class Membership(SessionKeeper):
         state = self.state
         await self._start_serving(self.epoch_nodes, state.epoch)
         await self.metadata.begin(state.epoch)
+        await self._record_epoch(state.epoch)
         ring = self._ring()
         state.install(status=ClusterStatus.OK, members=self._nodes(), ring=ring)
         logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
@@ -668,6 +670,7 @@ class Membership(SessionKeeper):
         await self.metadata.begin(1)
         await self.log.write(1, ring.nodes, time, self.classes)
         await self.guard.serving()
+        await self._record_epoch(1)
         state.install(status=ClusterStatus.OK, epoch=1, members=self._nodes(), ring=ring)
 
     async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, lifted: bool = False) -> None:

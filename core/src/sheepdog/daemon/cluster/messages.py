@@ -294,6 +294,7 @@ class Greeting(ClusterFacts):
     features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
     metadata: tuple[int, ...] = ()  # how new its copy is: its own form, see OrderedSettings
     witness: bool = False
+    records_epochs: bool = True  # its release calls ``ClusterSession.record_epoch``; not up to 1.3
     server: str | None = None  # its address among the driver's built-in servers: empty for none, ``None`` if unknown
 
     def pack(self) -> bytes:
@@ -319,6 +320,7 @@ class Greeting(ClusterFacts):
                 "features": self.features.pack(),
                 "meta": list(self.metadata),
                 "witness": self.witness,
+                "records": self.records_epochs,
                 "server": self.server,
                 "coders": [list(coding) for coding in self.installed],
             }
@@ -349,6 +351,7 @@ class Greeting(ClusterFacts):
             features=FeatureSet.unpack(fields.get("features")),
             metadata=tuple(number for number in sequence(fields, "meta") if isinstance(number, int)),
             witness=bool(integer(fields, "witness")),
+            records_epochs=bool(integer(fields, "records")),
             server=None if fields.get("server") is None else text(fields, "server"),
         )
 

@@ -4,10 +4,9 @@ Two things must hold. The present hosts have every object of every epoch that th
 and the absent hosts cannot have served in a later epoch. The second is known in two cases:
 
 * More than half of the last epoch's members stopped in a ``dog cluster shutdown`` and have not served since.
-* The sheep are their own Raft voters. The present ones are a majority, so no epoch can have begun without one of them.
-  A sheep that crashed as a member voted for nothing until it began to join again, and knows which hosts ran then
-  (``votes``). One that left on purpose may have voted for the epoch without it, so the cluster waits unless that epoch
-  is known.
+* The sheep are their own Raft voters, and the present ones are a majority. No sheep serves in an epoch before a
+  majority has stored that (``ClusterSession.record_epoch``), so the present voters know the last epoch of every absent
+  host. The cluster waits for a host of which they have no record.
 
 With an external coordination service any single host can continue alone, and the others cannot tell after a crash.
 
@@ -97,7 +96,7 @@ class Resume:
         return self._state.status is ClusterStatus.WAIT and bool(membership.members() and membership.awaited())
 
     def _grace_s(self) -> int:
-        return max((report.resume_after_s for report in self._reports.members.values()), default=self._after_s)
+        return max((report.grace_s for report in self._reports.members.values()), default=self._after_s)
 
     def _situation(self) -> list[int]:
         """Changes with the epoch and whenever a member comes or goes."""
@@ -128,8 +127,8 @@ class Resume:
         reports: dict[NodeId, Report] = {}
         for member in self._membership.members():
             report = self._reports.members.get(member.node.id)
-            if report is None or not report.resume_after_s:
-                return f"{member.node.id.text} runs without --resume-after"
+            if report is None or not report.grace_s:
+                return f"{member.node.id.text} runs without --resume-after, or runs a release before 1.4"
             reports[member.node.id] = report
         census = Census(reason="the hosts are still counting their objects")
         with anyio.move_on_after(COUNT_S):
@@ -178,8 +177,11 @@ class Resume:
         for node, ending in endings.items():
             if ending == LEFT:
                 return f"the absent hosts may have continued after {node.text} left, and may have newer data"
-        absent = {node.text for node in self._membership.awaited()}
-        for node, report in reports.items():
-            if absent.intersection(report.voted_with.split()):
-                return f"the absent hosts may have continued with the vote of {node.text}, and may have newer data"
+        recorded = self._membership.recorded_epochs()
+        for node in self._membership.awaited():
+            ctime, served = recorded.get(node.text, (0, 0))
+            if ctime != self._state.ctime:
+                return f"the raft voters have no record of the last epoch of {node.text}, which may have newer data"
+            if served > epoch:
+                return f"{node.text} has continued in epoch {served}, and may have newer data"
         return None

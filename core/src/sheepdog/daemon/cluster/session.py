@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
@@ -252,6 +252,26 @@ class SessionKeeper(ABC):
             return (await self._driver.servers(self.state.me))[1] or ""
         except ConfigError:
             return None
+
+    async def _record_epoch(self, epoch: int) -> None:
+        """Returns when the voters have stored that this sheep serves in that epoch. Only the handler calls this."""
+        assert self._session is not None, "an epoch begins without a session"
+        try:
+            await self._session.record_epoch(self.state.ctime, epoch)
+        except SessionLost:
+            self._stop_serving()
+            await anyio.sleep_forever()  # the reader sees it too, and cancels the handler
+
+    def recorded_epochs(self) -> Mapping[str, tuple[int, int]]:
+        """As ``ClusterSession.recorded_epochs``; empty without a session."""
+        return {} if self._session is None else self._session.recorded_epochs()
+
+    async def voting_during(self, wait: Callable[[], Awaitable[None]]) -> None:
+        """Awaits ``wait()`` between two sessions. The members keep the vote of this sheep meanwhile."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._driver.vote, self.state.me)
+            await wait()
+            tasks.cancel_scope.cancel()
 
     async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
         """As ``ClusterSession.expel``; does nothing without a session."""

@@ -1,7 +1,8 @@
-"""What a witness adds to a gateway that votes: it knows which storage host has the newest data.
+"""Makes sure that a witness of release 1.3 knows which storage host has the newest data.
 
-When all storage but one zone is gone, no write passes a second host any more. After an outage, only the witness can
-then tell the other storage host that it has missed writes. So such an epoch begins only when the witness has stored it.
+When all storage but one zone is gone, no write passes a second host any more. After an outage, such a witness knows of
+that epoch only from its own epoch log, so the epoch begins only when the witness has stored it. Later releases ask the
+voters (``resume``), and need no data path for that.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ back, asking the holders of each. A holder of epoch e answers with its live copy
 is e or later; the first answer is the newest version there is. Going on to an older epoch is right only if nothing
 was changed in this one, and that is proved by a holder that is present and has no copy of it. When all holders of an
 epoch are absent they may have newer data than anything that can be found, so the search ends in doubt: what is older
-must not be served, and must not be cleaned up, until one of them is back.
+must not be served, and must not be cleaned up, until one of them is back. If the operator has removed
+them all, their writes are given up and the search goes on, unless it would mix shards from before and after them.
 
 When all members of an epoch have recovered, each has handed over whatever it held before. So the search skips an older
 epoch if one of the object's holders in it was a member of such an epoch later, even if that node is absent now: a
@@ -239,7 +240,9 @@ class Finder(Asker):
                     break
                 found.doubtful = True
                 found.since = found.since or older
-                break
+                absent = {node.text for node in holders if node not in present}
+                if found.parts or found.corrupt or not absent or not absent <= self._standing.removed_nodes:
+                    break
         if trouble is not None:
             raise trouble
         found.doubtful = found.doubtful or found.corrupt

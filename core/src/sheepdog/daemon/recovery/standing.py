@@ -26,6 +26,8 @@ class Standing:
         self.notes = notes
         self.progress = Progress()  # that of the notes, once it is known to be about this cluster
         self.wildcard = wildcard
+        self.removed_nodes = frozenset[str]()
+        """The addresses of the nodes that the operator has removed. Nobody waits for what only they have."""
         self.generation = 0
         """Changes when what is fetched may not belong here any more."""
         self.unsettled = Unsettled(notes)

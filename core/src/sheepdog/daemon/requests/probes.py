@@ -87,16 +87,8 @@ class Probes:
             return Contact(not response.result, tuple(members), bool(response.variant[0]))
         return None
 
-    async def runs(self, node: NodeId) -> bool:
-        """Whether the node is a member of a running cluster, also of one that waits for its quorum."""
-        try:
-            response = await self._call_afresh(node, Request(PROBE))
-        except TransportError:
-            return False
-        return not response.result and bool(response.variant[0])
-
     def _answer(self, connection: ClientConnection, request: Request) -> None:
-        connection.reply(request, 0, bytes([self._state.status is OK]))
+        connection.reply(request, 0, bytes([self._state.status is OK]))  # release 1.3 asks whether the cluster runs
 
     async def _probe_back(self, request: Request) -> Response:
         if len(request.body) < NODE_ID_BYTES:

@@ -23,8 +23,8 @@ from sheepdog.daemon.storage.identity_files import (
     host_file_path,
     pack_identity,
     read_host_file,
-    read_identity,
 )
+from sheepdog.daemon.storage.manifest import present_files
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
@@ -41,7 +41,7 @@ def peers_of(record: HostRecord) -> list[str]:
 
 
 class FileIdentity(Identity):
-    """Writes only its votes until the sheep serves, so a start that does not get that far changes nothing else."""
+    """Writes nothing until the sheep serves, so a start that does not get that far changes nothing."""
 
     def __init__(self, config: SheepConfig, storedir: StoreDirectory, found: Survey) -> None:
         super().__init__()
@@ -56,6 +56,7 @@ class FileIdentity(Identity):
         self._base_status = os.stat(config.base)
         self._host_file = read_host_file(config)
         self._saved = False
+        self._files = set[str]()
         self._labels_ahead = False  # of the base directory, which refuses disks that are two generations ahead
         self._lock = threading.Lock()
 
@@ -77,12 +78,6 @@ class FileIdentity(Identity):
                 self._saved = True
                 self._remove_markers()
             self._write_host_file()
-
-    def save_votes(self, voted_with: str) -> None:
-        with self._lock:
-            if (stored := read_identity(self.base)) is not None:
-                self._storedir.write_identity(pack_identity(replace(stored[0], voted_with=voted_with), stored[1]))
-            super().save_votes(voted_with)
 
     def disk_added(self, path: str) -> None:
         with self._lock:
@@ -146,6 +141,11 @@ class FileIdentity(Identity):
             same = False
         if not same:
             raise ConfigError(f"{self.base} is not the directory that this sheep started on")
+        # A file that vanishes under the running node stays on record, unless a format has begun another cluster.
+        self._files = set(present_files(self.base).split()).union(
+            self._files if record.ctime == self.record.ctime else ()
+        )
+        record = replace(record, files=" ".join(sorted(self._files)))
         self._storedir.write_identity(pack_identity(record, self._disks))
 
     def _remove_markers(self) -> None:

@@ -18,6 +18,7 @@ from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, re
 from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord, read_host_file, read_identity
 from sheepdog.daemon.storage.storedir import NO_DISK, StoreDirectory
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 DROP_FILE = "sheepdog-drop-disks"  # in the base directory: start without the disks that would be refused
 
@@ -147,6 +148,8 @@ class _Comparison:
         try:
             label = read_label(path)
         except OSError as error:
+            if is_inaccessible(error) and not (self._drop or (expected is not None and expected.out)):
+                raise DirectoryRefused(str(inaccessible(error, error.filename or path))) from error
             if not _has(path, ACCEPT_FILE):
                 return replace(expected or new_disk(path), out=f"it cannot be read: {error.strerror}")
             label = None

@@ -623,3 +623,5 @@ class Journal:
             except OSError as error:
                 self.gone = False
                 logger.error("the journal file %s cannot be removed (%s)", file.path, error.strerror)
+        if self.gone:
+            self._ends.closed()

@@ -38,6 +38,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
 from sheepdog.model.plural import plural
 from sheepdog.toolkit.directories import remove_path, sync_directory
+from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,10 @@ HEADER_PART_BYTES = 572  # of an inode, as much as names its block size
 
 JOURNAL = "journal_file"  # what the original calls them
 SMALL_WRITES = "strip_log"  # a journal of erasure-coded strips, and of small writes to whole copies
+_DISCARD = (
+    "To give up this node's newest writes, move the files journal_file[01] and strip_log[01] away. Start the other "
+    "nodes first, and wait until the cluster runs without this one, so that their replicas count"
+)
 
 
 def file_paths(directory: str, name: str = JOURNAL) -> tuple[str, str]:
@@ -269,10 +274,7 @@ def replay(
     try:
         return _replay_entries(entries, _Replay(store, block_size_shift, sparse), left)
     except (struct.error, InvalidParameters, ProtocolError) as error:
-        raise ConfigError(
-            f"the journal in {directory} has an invalid entry ({error}); to discard the most recent writes, remove "
-            "the files journal_file* and strip_log*"
-        ) from error
+        raise ConfigError(f"the journal in {directory} has an invalid entry ({error}). {_DISCARD}") from error
 
 
 def remove_replayed(directory: str, name: str, left: Left) -> None:
@@ -287,7 +289,7 @@ def remove_replayed(directory: str, name: str, left: Left) -> None:
 def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | None = None) -> list[JournalEntry]:
     """The entries that a replay applies, in order.
 
-    :raises ConfigError: a file cannot be read, and the store is not thin.
+    :raises ConfigError: a file is inaccessible, or it cannot be read and the store is not thin.
     :raises LogDamaged: the store is thin, and the files lack entries.
     """
     files = []
@@ -303,6 +305,8 @@ def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | N
         except FileNotFoundError:
             pass
         except OSError as error:
+            if is_inaccessible(error):
+                raise inaccessible(error, path) from error
             if ends is not None and ends.wanted():
                 raise LogDamaged(f"{path} cannot be read: {error.strerror}") from error
             raise ConfigError(f"cannot read the journal file {path} ({error.strerror})") from error
@@ -428,8 +432,7 @@ class _Replay:
         """:raises ConfigError: there is one disk, and only the journal has what it should have."""
         if len(self._store.weights()) == 1:
             raise ConfigError(
-                f"cannot replay the journal: {error}\ncheck the file system of the disk and start again; to discard "
-                "the most recent writes, remove the files journal_file* and strip_log*"
+                f"cannot replay the journal: {error}\ncheck the file system of the disk and start again. {_DISCARD}"
             ) from error
 
     def _flush(self, keys: list[ShardKey]) -> None:

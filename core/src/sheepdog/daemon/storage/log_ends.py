@@ -2,7 +2,8 @@
 
 Without this record, a log that was deleted, cut short or replaced by an older copy looks like one that the node never
 wrote further, and a wrong bit looks like a torn write. The record follows each append without a flush. A power loss can
-therefore leave it behind the log, which only weakens the check, but never ahead of it.
+therefore leave it behind the log, which only weakens the check, but never ahead of it. The ``manifest``
+says whether the record must exist, so the loss of all three files is noticed too.
 """
 
 from __future__ import annotations
@@ -16,13 +17,17 @@ from struct import Struct
 
 from xxhash import xxh3_64_intdigest
 
+from sheepdog.daemon.storage.manifest import note_log, open_logs
+from sheepdog.errors import ConfigError
 from sheepdog.model.journal_entry import PlacedEntry
-from sheepdog.toolkit.directories import remove_path
+from sheepdog.toolkit.directories import remove_path, sync_directory
+from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 logger = logging.getLogger(__name__)
 
 SUFFIX = ".end"
 NUMBER_MIN = 1 << 40  # of an entry under this record; earlier releases count from 1 after each clean stop
+RETRY_ENTRIES = 256  # between attempts to enter the log into the manifest
 _FIELDS = Struct("<4Q")  # for each file, an entry that it must have; then for each, the highest one that is obsolete
 _CHECK = Struct("<Q")
 
@@ -34,19 +39,50 @@ class LogDamaged(Exception):
 class LogEnds:
     """Of one log. Thread-safe."""
 
-    def __init__(self, directory: str, name: str, wanted: Callable[[], bool] = bool) -> None:
-        """:param wanted: whether the store is thin, and the log durable. Otherwise no record is begun or checked."""
+    def __init__(
+        self,
+        directory: str,
+        name: str,
+        wanted: Callable[[], bool] = bool,
+        base: str | None = None,
+        *,
+        in_use: bool = True,
+    ) -> None:
+        """
+        :param wanted: whether the store is thin, and the log durable. Otherwise no record is begun or checked.
+        :param base: the base directory, if the log is in another one.
+        :param in_use: the node is configured to write this log. That decides if the manifest is lost.
+        :raises ConfigError: a file is inaccessible.
+        """
         self._path = os.path.join(directory, name + SUFFIX)
+        self._base, self._name = base or directory, name
         self.wanted = wanted
         self._fd = -1
         self._lock = threading.Lock()
         self._needed, self._obsolete = [0, 0], [0, 0]
         self._exists = os.path.lexists(self._path)
-        with suppress(OSError), open(self._path, "rb") as file:
-            data = file.read(_FIELDS.size + _CHECK.size)
-            if data[_FIELDS.size :] == _CHECK.pack(xxh3_64_intdigest(data[: _FIELDS.size])):
-                numbers = _FIELDS.unpack_from(data)
-                self._needed, self._obsolete = list(numbers[:2]), list(numbers[2:])
+        self._entered = False  # into the manifest, by this run
+        self._retry_at = 0
+        logs = open_logs(self._base)
+        self._place = "" if directory == self._base else directory
+        listed = None if logs is None else logs.get(name)
+        self._listed = listed is not None
+        self._lost = self._listed or (logs is None and in_use)
+        self.elsewhere: str | None = None
+        """The directory in which the last run has left this log, if this one has no file of it."""
+        if listed not in (None, self._place) and not any(os.path.lexists(f"{directory}/{name}{n}") for n in "01"):
+            self.elsewhere = listed or self._base
+            return
+        try:
+            with open(self._path, "rb") as file:
+                data = file.read(_FIELDS.size + _CHECK.size)
+        except OSError as error:
+            if is_inaccessible(error):
+                raise inaccessible(error, self._path) from error
+            return
+        if data[_FIELDS.size :] == _CHECK.pack(xxh3_64_intdigest(data[: _FIELDS.size])):
+            numbers = _FIELDS.unpack_from(data)
+            self._needed, self._obsolete, self._lost = list(numbers[:2]), list(numbers[2:]), False
 
     @property
     def highest(self) -> int:
@@ -60,6 +96,8 @@ class LogEnds:
         """
         if not self.wanted():
             return True
+        if self._lost:
+            raise LogDamaged(f"{self._path} is {'damaged' if self._exists else 'missing'}, so the log may lack writes")
         numbers, at = [], 0
         for one in placed:
             if one.at != at or not one.entry.checked:
@@ -75,7 +113,11 @@ class LogEnds:
         """That file durably has the entry with this number."""
         with self._lock:
             self._needed[place] = number
-            self._store(durable=False)
+            begins = not self._entered and number >= self._retry_at and self.wanted()
+            self._store(durable=begins)
+            if begins:
+                self._retry_at = number + RETRY_ENTRIES
+                self._list(is_open=os.path.isfile(self._path))
 
     def emptying(self, places: Sequence[int], obsolete: int = 0) -> None:
         """These files are about to lose their entries, which the store has durably.
@@ -87,6 +129,23 @@ class LogEnds:
             for place in places:
                 self._needed[place], self._obsolete[place] = 0, max(obsolete, self._obsolete[place])
             self._store(durable=True)
+            self._lost = False
+
+    def closed(self) -> None:
+        """The files of the log are gone, and the store has all that they had."""
+        with self._lock:
+            self._retry_at = 0
+            self._list(is_open=False)
+
+    def _list(self, *, is_open: bool) -> None:
+        try:
+            if is_open:
+                sync_directory(os.path.dirname(self._path))
+            if is_open or self._listed or open_logs(self._base) is None:
+                note_log(self._base, self._name, self._place if is_open else None)
+            self._listed = self._entered = is_open
+        except (OSError, ConfigError) as error:
+            logger.warning("cannot note in the manifest whether %s is in use: %s", self._path, error)
 
     def obsolete_up_to(self, number: int) -> None:
         """No entry up to this number is in the files any more."""
@@ -110,6 +169,8 @@ class LogEnds:
             with suppress(OSError):
                 remove_path(self._path)  # no record is better than one that is ahead of the log
             self._close()
+            if self._listed:
+                self._list(is_open=False)
         if durable:
             self._close()
 

@@ -86,17 +86,22 @@ class LocalStores:
         self._recent = RecentSums(config.base, files.run, files.previous_run)
         self.corrupt: list[ShardCorrupt] = []
         """The shards that have lost acknowledged writes with a damaged log."""
+        last = storedir.read_epoch(storedir.latest_epoch()) if config.journal and config.journal.skip else None
+        self._alone = last is None or sum(bool(node.vnodes) for node in last.nodes) < 2
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
             store.convert(self._open_packs(store.engine, replacing=replacing, converting=not thin))
         checksums, engine = store.checksums, store.commits
         assert checksums is not None, "every store of a process has checksums"
-        self._journal_ends = LogEnds(_journal_directory(config), JOURNAL, self._is_thin)
+        self._journal_ends = LogEnds(
+            _journal_directory(config), JOURNAL, self._is_thin, config.base, in_use=config.journal is not None
+        )
         small_writes.ends.wanted = lambda: small_writes.synced and self._is_thin()
         shift = disk_config.block_size_shift if disk_config is not None else 0
         replay = partial(self._replay, config, store, shift, mark)
         if engine is not None:
+            self._refuse_absent_journal(config)
             with engine.replaying():
                 engine.integrity.repairing(partial(self._restore_sums, config, checksums, engine))
                 self._journal: Journal | None = engine.integrity.repairing(replay)
@@ -116,18 +121,31 @@ class LocalStores:
         """Damage may have cost shards that recovery has not brought back yet."""
         return self.first.integrity is not None and self.first.integrity.has_lost
 
+    def _refuse_absent_journal(self, config: SheepConfig) -> None:
+        """A journal that is only not mounted, or not named on the command line, must not count as lost."""
+        directory, former = _journal_directory(config), self._journal_ends.elsewhere
+        if not os.path.isdir(directory):
+            raise ConfigError(f"the journal directory {directory} does not exist")
+        if former is not None and left_journal(former):
+            raise ConfigError(
+                f"the journal in {former} has writes that the disks may lack; start the sheep with -j dir={former} "
+                "and its former size, and stop it cleanly before you change that option"
+            )
+
     def _is_thin(self) -> bool:
         return self._latest.commits is not None
 
     def _restore_sums(self, config: SheepConfig, checksums: Checksums, engine: OrderedCommits) -> None:
         """The shards that were busy at a crash have checksums. Those that a damaged log has left outdated fail them."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
-        if config.journal is None or not config.journal.skip:
+        skips = config.journal is not None and config.journal.skip
+        if not (skips and self._alone):
             logs.append((_journal_directory(config), JOURNAL, self._journal_ends))
         damaged = {}
         for directory, name, ends in logs:
             try:
-                journal_files.read_entries(directory, name, ends)
+                if journal_files.read_entries(directory, name, ends) and skips and name == JOURNAL:
+                    raise LogDamaged(f"the journal in {directory} is not replayed")  # other hosts have those writes
             except LogDamaged as error:
                 damaged[directory, name, ends] = str(error)
         left = self._recent.left()
@@ -141,6 +159,7 @@ class LocalStores:
             ends.emptying((0, 1), ends.highest)
             for path in file_paths(directory, name):
                 remove_path(path)
+            ends.closed()
 
     def _replay(
         self, config: SheepConfig, store: LocalStore, shift: int, mark: Callable[[Iterable[int]], None]
@@ -241,4 +260,6 @@ def start_journal(
         for path in filter(os.path.exists, file_paths(directory)):
             logger.warning("removing %s, left by an earlier run with a journal", path)
         journal_files.remove_replayed(directory, JOURNAL, left)
+        if ends is not None:
+            ends.closed()
     return None

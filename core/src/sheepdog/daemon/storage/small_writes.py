@@ -109,6 +109,7 @@ class SmallWriteLog:
         """No file is there; for after something else has taken over what they say."""
         self.ends.emptying((0, 1), self.left.number)
         journal_files.remove_replayed(self._directory, SMALL_WRITES, self.left)
+        self.ends.closed()
 
     def _make(self) -> Journal:
         made = Journal(

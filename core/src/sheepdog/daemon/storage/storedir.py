@@ -26,6 +26,7 @@ from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, p
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
+from sheepdog.toolkit.file_access import check_access, inaccessible, is_inaccessible
 from sheepdog.toolkit.reserve import Reserve
 from sheepdog.toolkit.state_files import (
     COPIES,
@@ -186,8 +187,11 @@ class StoreDirectory:
     def prepare(self) -> None:
         """The sub-directories exist, what an interrupted write left is gone, and damaged files are restored.
 
-        :raises ConfigError: they cannot be made.
+        :raises ConfigError: they cannot be made, or a file is inaccessible. Later readers would take it for lost.
         """
+        names = (*PARSERS, _METADATA, _KNOWN_VOLUMES, "sums/state", COPIES, f"{COPIES}/{_METADATA}")
+        names += tuple(map(_epoch_name, self.epochs()))
+        check_access((os.path.join(self.base, name) for name in names), os.O_RDONLY)
         for name in ("epoch", "obj"):
             create_directory(os.path.join(self.base, name))
         for directory in filter(os.path.isdir, (self.base, self._epochs, os.path.join(self.base, COPIES))):
@@ -250,7 +254,7 @@ class StoreDirectory:
     def read_epoch(self, epoch: int) -> EpochRecord | None:
         """One epoch file; ``None`` when it is missing or damaged."""
         raw = self._read_replaceable(_epoch_name(epoch))
-        if not raw:
+        if not raw.strip(b"\0"):  # zeros would pass for a record
             return None
         try:
             return EpochRecord.unpack(raw, self._mode)
@@ -359,6 +363,8 @@ class StoreDirectory:
         try:
             return read_state_file(self.base, name)
         except OSError as error:
+            if is_inaccessible(error):
+                raise inaccessible(error, error.filename or os.path.join(self.base, name)) from error
             raise ConfigError(f"cannot read {os.path.join(self.base, name)}: {error.strerror}") from error
 
     def _read_replaceable(self, name: str) -> bytes:

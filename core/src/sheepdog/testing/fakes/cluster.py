@@ -11,7 +11,7 @@ event, so it runs on any anyio backend, and on a mock clock. All delays come fro
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -57,6 +57,7 @@ class MemoryCluster:
         self._sessions: list[MemorySession] = []  # all that still read, members or not
         self._unreachable: set[NodeId] = set()
         self._outage = False
+        self.epochs: dict[str, tuple[int, int]] = {}  # see ``ClusterSession.recorded_epochs``
         self._changed = anyio.Event()
 
     def driver(self, options: str = "") -> ClusterDriver:
@@ -294,6 +295,13 @@ class MemorySession(ClusterSession):
 
     async def status(self) -> dict[str, Any]:
         return {"members": len(self._hub.view), "state": "alive" if self.alive() else "lost"}
+
+    async def record_epoch(self, ctime: int, epoch: int) -> None:
+        await self._in_contact()
+        self._hub.epochs[self.node.id.text] = (ctime, epoch)
+
+    def recorded_epochs(self) -> Mapping[str, tuple[int, int]]:
+        return self._hub.epochs
 
     def _check(self) -> None:
         if self.lost is not None:

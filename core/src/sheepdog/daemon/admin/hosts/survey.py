@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 import anyio
@@ -180,8 +180,22 @@ class Surveyor:
                 epochs = range(max(min(survey.clean_epoch, epoch), 1), epoch + 1)
                 if gap := await find_gap(epochs, ring_of, kinds, lambda node, _: node in survey.health):
                     return gap
+                if gap := self._cut_off(lost, epoch, kinds):
+                    return gap
                 break
         return unreadable_text(survey.census, "cannot be read") if survey.census.objects.unreadable else None
+
+    def _cut_off(self, lost: Collection[NodeId], last_epoch: int, kinds: Sequence[RedundancyInUse]) -> str | None:
+        """Names a node that has served in an epoch which a forced start has left out of the cluster's history."""
+        for node in sorted(lost):
+            ctime, epoch = self._membership.recorded_epochs().get(node.text, (0, 0))
+            if ctime == self._state.ctime and epoch > last_epoch:
+                volumes = ", ".join(str(kind.volumes) for kind in kinds if kind.volumes.count) or "all"
+                return (
+                    f"{node.text} has served in epoch {epoch}, which the cluster was forced to start without. These "
+                    f"volumes may be out of date: {volumes}"
+                )
+        return None
 
     async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
         """Why some data might not be read or written without these members; ``None`` if all of it can."""

@@ -1,0 +1,16 @@
+"""Tells recovery which nodes the operator has removed, and has it look again for what it has waited for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.state import OK, SheepState
+
+
+def nodes_removed(recovery: Recovery, state: SheepState, addresses: Iterable[str]) -> None:
+    """:param addresses: of all removed nodes."""
+    standing = recovery.standing
+    before, standing.removed_nodes = standing.removed_nodes, frozenset(addresses)
+    if standing.removed_nodes - before and state.status is OK and recovery.status().unfinished:
+        recovery.membership_changed(state.ring, False)

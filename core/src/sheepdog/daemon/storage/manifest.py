@@ -1,0 +1,112 @@
+"""Knows which files a thin node must have, so that a lost file does not pass for one that was never written.
+
+The file ``manifest`` lists the write logs that may have entries. A log is on the list before its first entry is
+acknowledged, and leaves it when the store has all its entries. The identity file names ``manifest`` and the other state
+files that the node has had, and its last epoch. The other hosts notice when the identity file is lost too
+(``cluster.generations``).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+from itertools import islice
+
+from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord
+from sheepdog.daemon.storage.identity_files import read_identity
+from sheepdog.daemon.storage.state_logs import read_log
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.errors import ConfigError
+from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
+from sheepdog.toolkit.records import read_records
+from sheepdog.toolkit.reserve import Reserve
+from sheepdog.toolkit.state_files import COPIES, read_state_file, write_state_file
+
+logger = logging.getLogger(__name__)
+
+MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
+
+_changing = threading.Lock()  # both logs of a node share the file
+
+
+def present_files(base: str) -> str:
+    """For ``HostRecord.files``. A classic node has none, because other programs may change its directory."""
+    names = (MANIFEST, METADATA, RECOVERY_STATE) if os.path.isdir(os.path.join(base, COPIES)) else ()
+    return " ".join(name for name in names if os.path.isfile(os.path.join(base, name)))
+
+
+def _read_json(base: str, name: str) -> object:
+    """``None`` if neither the file nor its copy is intact.
+
+    :raises ConfigError: it is inaccessible.
+    """
+    try:
+        return json.loads(read_state_file(base, name) or b"")
+    except OSError as error:
+        if is_inaccessible(error):
+            raise inaccessible(error, error.filename or os.path.join(base, name)) from error
+    except (ValueError, RecursionError):
+        pass
+    return None
+
+
+def open_logs(base: str) -> dict[str, str] | None:
+    """The logs that may have entries: by name their directory, which is empty for the base directory.
+
+    Returns ``None`` if the list itself is lost, so that any log may have entries.
+
+    :raises ConfigError: a file is inaccessible.
+    """
+    match _read_json(base, MANIFEST):
+        case {"logs": dict(logs)}:
+            return logs
+    stored = read_identity(base)
+    return None if stored is not None and MANIFEST in stored[0].files.split() else {}
+
+
+def note_log(base: str, name: str, directory: str | None) -> None:
+    """The manifest durably says where the log is, as ``open_logs`` does. ``None`` says that it has no entries.
+
+    :raises OSError: it may say what it said before.
+    :raises ConfigError: as ``open_logs``.
+    """
+    with _changing:
+        before = open_logs(base)
+        logs = {one: place for one, place in {**(before or {}), name: directory}.items() if place is not None}
+        if logs != before:
+            Reserve(base).use(lambda: write_state_file(base, MANIFEST, json.dumps({"logs": logs}).encode()))
+
+
+def _has_metadata(base: str) -> bool:
+    return any(body for data in read_log(base, METADATA) for body, _ in islice(read_records(data), 1))
+
+
+def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool) -> bool:
+    """Returns whether the node has forgotten which of its objects are current, so that none may count as such.
+
+    :param accepted: the operator wants the directory to be used as it is.
+    :raises ConfigError: it has lost what perhaps no other host knows, or a file is inaccessible.
+    """
+    base, files = storedir.base, host.files.split()
+    anyway = f"To use it anyway: touch {base}/{ACCEPT_FILE}"
+    forgotten = (epoch := storedir.latest_epoch()) < host.epoch
+    if forgotten and not accepted:
+        raise ConfigError(
+            f"{base}/epoch has lost epoch {host.epoch}, and so has {base}/{COPIES}. If no other host was a member "
+            f"then, the cluster would go back to older data. Put the file back, or copy it from a member. {anyway}"
+        )
+    if METADATA in files and not accepted and not _has_metadata(base):
+        last = storedir.read_epoch(epoch)
+        if last is not None and len(last.nodes) == 1:
+            raise ConfigError(
+                f"{base}/{METADATA} and its copy are lost, and no other host was a member of epoch {epoch}. Without "
+                f"them, the cluster has older settings or none. Put the file back. {anyway}"
+            )
+    if RECOVERY_STATE in files and not isinstance(_read_json(base, RECOVERY_STATE), dict):
+        logger.error(
+            "%s/%s and its copy are lost; the node compares its objects with other hosts", base, RECOVERY_STATE
+        )
+        return True
+    return forgotten

@@ -1,0 +1,203 @@
+"""A thin node notices the loss of several files at once, and never takes an inaccessible file for a lost one."""
+
+import builtins
+import errno
+import os
+from dataclasses import replace
+
+import pytest
+
+from sheepdog import plugins
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.config import JournalConfig, SheepConfig
+from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.storage import opening
+from sheepdog.daemon.storage.disk_identity import FileIdentity
+from sheepdog.daemon.storage.disk_survey import survey
+from sheepdog.daemon.storage.manifest import check_history
+from sheepdog.daemon.storage.recent_sums import RecentSums
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.errors import ConfigError
+from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
+from sheepdog.model.epochs import EpochRecord
+from sheepdog.model.ids import data_oid
+from sheepdog.testing.kits.cluster import kit_node
+from sheepdog.testing.kits.store import get
+from sheepdog.toolkit.records import pack_record
+
+CONFIG = DiskConfig(ctime=7 << 32, copies=3, flags=ClusterFlag.THIN)
+KEY, DATA = ShardKey(data_oid(1, 0)), b"x" * 4096
+
+
+class Host:
+    """The directories of a node, opened in the order in which ``sheep`` does it."""
+
+    def __init__(self, base):
+        self.base = base
+        self.config = SheepConfig(str(base), (f"{base}/obj",))
+        self.storedir = StoreDirectory(str(base))
+        self.storedir.prepare()
+        self.storedir.write_config(CONFIG)
+        self.members(1)
+        self.storedir.write_metadata(pack_record(b"rows"), more=False)
+        notes = FileNotes(str(base))
+        notes.save()
+        notes.close()
+
+    def members(self, count):
+        self.storedir.write_epoch(1, EpochRecord(tuple(replace(kit_node(n), vnodes=1) for n in range(count)), 1))
+
+    def start(self):
+        found = survey(self.config)
+        self.identity = FileIdentity(self.config, self.storedir, found)
+        self.storedir.prepare()
+        self.forgot = check_history(self.storedir, found.host, accepted=found.accepted)
+        arguments = (self.storedir, CONFIG, "packs", kit_node(0).id, 0, plugins.make_object_store)
+        self.stores = opening.LocalStores(self.config, *arguments)
+        return self.stores
+
+    def write(self):
+        self.start().first.create(KEY, DATA, offset_bytes=0, size_bytes=len(DATA), sparse=True, durable=True)
+        record = self.identity.record
+        self.identity.save(replace(record, ctime=CONFIG.ctime, generation=record.generation + 1, epoch=1))
+
+    def stop(self):
+        self.stores.finish(self.stores.first)
+
+    def crash(self):
+        store = self.stores.first
+        store.log._given.made.close(remove=False)
+        store.engine._disks.close()
+        store.engine.files.close()
+
+    def lose(self, *patterns, how=os.unlink):
+        for pattern in patterns:
+            paths = list(self.base.glob(pattern))
+            assert paths, pattern
+            for path in paths:
+                how(path)
+
+    def has_lost(self):
+        lost = self.start().has_lost
+        self.stop()
+        return lost
+
+    def has_data(self):
+        data = get(self.start().first, KEY)
+        self.stop()
+        return data == DATA and not self.stores.has_lost
+
+
+def zero(path):
+    size = path.stat().st_size
+    os.truncate(path, 0)
+    os.truncate(path, size)
+
+
+HOWS = {"deleted": os.unlink, "emptied": lambda path: os.truncate(path, 0), "zeroed": zero}
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    monkeypatch.setattr(opening, "RecentSums", lambda base, *runs: RecentSums(base, *runs, root=str(tmp_path)))
+    (tmp_path / "base").mkdir()
+    return Host(tmp_path / "base")
+
+
+@pytest.mark.parametrize("how", HOWS)
+@pytest.mark.parametrize("more", [(), ("manifest",), ("manifest", "copies/manifest")])
+def test_all_files_of_the_log(host, how, more):
+    """The node reports a loss, also if the list of its logs is gone too."""
+    host.write()
+    host.crash()
+    host.lose("strip_log*", *more, how=HOWS[how])
+
+    assert host.has_lost()
+
+
+def test_after_a_clean_stop(host):
+    """The log had no entries, so the loss of its record means nothing."""
+    host.write()
+    host.stop()
+    host.lose("strip_log*")
+
+    assert host.has_data()
+
+
+def test_journal_in_another_directory(host, tmp_path):
+    """A start without the option is refused while the journal exists, and reports a loss when it does not."""
+    (tmp_path / "fast").mkdir()
+    plain, host.config = host.config, replace(host.config, journal=JournalConfig(64 << 20, str(tmp_path / "fast")))
+    host.write()
+    host.crash()
+    host.config = plain
+
+    with pytest.raises(ConfigError, match=r"start the sheep with -j dir=.*fast"):
+        host.start()
+    host.lose("../fast/journal_file*")
+    assert host.has_lost()
+
+
+def test_skipped_journal(host):
+    """The writes that the operator discards on one node are repaired from the other members."""
+    host.members(3)
+    host.config = replace(host.config, journal=JournalConfig(64 << 20, skip=True))
+    host.write()
+    host.crash()
+
+    assert host.has_lost()
+
+
+@pytest.mark.parametrize("how", HOWS)
+@pytest.mark.parametrize(("name", "words"), [("epoch/00000001", "lost epoch 1"), ("metadata", "metadata and its copy")])
+def test_history_that_only_this_node_had(host, how, name, words):
+    """Without the file and its copy, the node starts only when the operator accepts that."""
+    host.write()
+    host.stop()
+    host.lose(name, f"copies/{name.replace('/', '-')}", how=HOWS[how])
+
+    with pytest.raises(ConfigError, match=f"{words}.*sheepdog-accept"):
+        host.start()
+    (host.base / "sheepdog-accept").touch()
+    assert host.has_data()
+
+
+@pytest.mark.parametrize("how", HOWS)
+def test_state_of_recovery(host, how):
+    """The node no longer knows whether it has lost a disk or missed an epoch, and assumes both."""
+    host.write()
+    host.stop()
+    assert host.has_data() and not host.forgot
+    host.lose("recovery.state", "copies/recovery.state", how=HOWS[how])
+
+    assert host.has_data() and host.forgot
+
+
+@pytest.mark.parametrize("code", ["EACCES", "EMFILE", "EDQUOT", "ENOMEM", "EROFS"])
+def test_inaccessible_files(host, monkeypatch, code):
+    """For each file in turn, the node refuses to start and names it. Afterwards it has all its data."""
+    host.write()
+    host.stop()  # commits the pack
+    host.write()
+    host.crash()
+    names = ["config", "identity", "manifest", "metadata", "recovery.state", "epoch/00000001", "sums/state"]
+    names += ["strip_log0", "strip_log.end", "obj/sheepdog.id", "obj/packs/index.db", "obj/packs/00000001.pack"]
+
+    def refusing(function, denied):
+        def refuse(path, *arguments, **options):
+            if str(path) == denied:
+                raise OSError(getattr(errno, code), code, denied)
+            return function(path, *arguments, **options)
+
+        return refuse
+
+    for name in names:
+        path = host.base / name
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "open", refusing(os.open, str(path)))
+            patch.setattr(builtins, "open", refusing(builtins.open, str(path)))
+            patch.setattr(type(path), "read_bytes", refusing(type(path).read_bytes, str(path)))
+            with pytest.raises(ConfigError, match=f"{name}: {code}"):
+                host.start()
+
+    assert host.has_data()
