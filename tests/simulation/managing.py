@@ -1,5 +1,7 @@
 """Runs scenarios that use the management API of a simulated cluster."""
 
+import pytest
+
 from sheepdog.client.management import Management
 from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
@@ -20,6 +22,20 @@ def on_cluster(scenario, seed=1, nodes=3):
 
 def api(simulation, number, scope=None):
     return Management(simulation.nodes[number].sheep.control.channel, scope)
+
+
+async def with_token(simulation, name, number=2, **terms):
+    """The API as the REST front end uses it for a new token."""
+    operator = api(simulation, 0)
+    secret = await operator.create_token(name, **terms)
+    scope = (await operator.check_token(secret)).scope
+    return Management(simulation.nodes[number].sheep.control.channel, scope, token=secret)
+
+
+async def refused(error, *calls):
+    for call in calls:
+        with pytest.raises(error):
+            await call
 
 
 async def write(simulation, name, offset, data):

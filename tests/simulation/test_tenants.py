@@ -7,7 +7,6 @@ import trio
 
 from sheepdog.client.management import (
     InvalidParameters,
-    Management,
     MemberTooOld,
     NotPermitted,
     QuotaExceeded,
@@ -22,29 +21,15 @@ from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.settings import TENANT_SNAPSHOT
 from sheepdog.model.trash import stored_name
 
-from .managing import MiB, api, on_cluster, read, write
+from .managing import MiB, api, on_cluster, read, refused, with_token, write
 
 BACKUP = "backup.0123456789abcdef.20250101T000000-abcdef"
 SCOPES = pytest.mark.parametrize("where", [{"prefix": "t-"}, {"labels": {"team": "t"}}], ids=["prefix", "label"])
 
 
-async def with_token(simulation, name, number=2, **terms):
-    """The API as the REST front end uses it for a new token."""
-    operator = api(simulation, 0)
-    secret = await operator.create_token(name, **terms)
-    scope = (await operator.check_token(secret)).scope
-    return Management(simulation.nodes[number].sheep.control.channel, scope, token=secret)
-
-
 async def back_up(simulation, name):
     """Takes a snapshot as a backup does."""
     await simulation.nodes[0].sheep.control.channel.send("snapshot", {"names": [name.encode()], "tag": BACKUP.encode()})
-
-
-async def refused(error, *calls):
-    for call in calls:
-        with pytest.raises(error):
-            await call
 
 
 @SCOPES

@@ -162,15 +162,22 @@ def test_tokens(site, admin):
 def test_terms_of_a_token(site):
     """dog gives a token ceilings, lists and an expiry, shows them, and explains mistakes."""
     terms = ("--max-iops", "2k", "--max-bandwidth", "10M", "--redundancy", "1,2", "--class", "SSD", "--expires", "2d")
-    tenant = site.caller(token=site.token("bound", "--prefix", "b-", *terms))
+    tenant = site.caller(token=site.token("bound", "--prefix", "b-", *terms, "--share", "Volumes=2k,bytes=1M"))
 
     _, volume = tenant("POST", "/volumes", {"name": "b-a", "size_bytes": MiB})
 
     assert (volume["limits"]["iops"], volume["limits"]["bandwidth"], volume["disk_class"]) == (2000, 10 * MiB, "ssd")
     assert tenant("GET", "/quota") == (200, {"held_bytes": MiB, "quota_bytes": None})
+    share = tenant("GET", "/share")[1]
+    assert (share["volumes"], share["bytes"]["limit"]) == ({"held": 1, "limit": 2000}, MiB)
+    for text in ("\ud800", "\udc80"):
+        assert tenant("POST", "/volumes", {"name": "b-b", "size_bytes": MiB, "passphrase": text})[0] == 422
     assert tenant("GET", "/whoami")[1]["redundancies"] == ["1", "2"]
-    assert b"redundancy 1 or 2, class ssd, expires 2" in site.cluster.dog("token", "list").stdout
-    for wrong in (("--expires", "30"), ("--max-iops", "many"), ("--redundancy", "3:1")):
+    assert (
+        b"redundancy 1 or 2, class ssd, at most 2000 volumes, at most 1048576 bytes"
+        in site.cluster.dog("token", "list").stdout
+    )
+    for wrong in (("--expires", "30"), ("--max-iops", "many"), ("--redundancy", "3:1"), ("--share", "cows=1")):
         assert site.cluster.dog("token", "create", "wrong", *wrong, check=False).returncode == 64
 
 

@@ -10,8 +10,9 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from sheepdog.errors import InvalidParameters
-from sheepdog.model import labels
+from sheepdog.model import labels, shares
 from sheepdog.model.rates import parse_bandwidth, parse_iops, parse_seconds
+from sheepdog.model.sizes import parse_size
 from sheepdog.model.tokens import Token
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json
@@ -58,6 +59,10 @@ def create(
         list[str] | None, Option("--class", metavar="class", help="allow only this disk class; may be repeated")
     ] = None,
     expires: Annotated[str, Option(metavar="time", help="let it expire after a time such as 12h or 90d")] = "",
+    share: Annotated[
+        list[str] | None,
+        Option(metavar="key=number", help="limit its volumes, snapshots, jobs, ids, rows or bytes; may be repeated"),
+    ] = None,
 ) -> None:
     """Create a token for the REST API, and print it."""
     if role.lower() not in ROLES:
@@ -78,6 +83,7 @@ def create(
             name, role="client" if role.lower() == "client" else "administrator", prefix=api_name(prefix),
             labels=wanted(label), quota_bytes=quota_bytes, iops_max=iops, bandwidth_max=bandwidth,
             redundancies=_split(redundancy), disk_classes=_split(disk_class), lifetime_s=lifetime_s,
+            share=dict(map(_share, _split(share))),
         )  # fmt: skip
     except InvalidParameters as error:
         misuse(str(error))
@@ -89,12 +95,21 @@ def _split(values: list[str] | None) -> list[str]:
     return [word for value in values or () for word in value.split(",")]
 
 
+def _share(text: str) -> tuple[str, int]:
+    key, _, value = (part.strip().lower() for part in text.partition("="))
+    limit = (parse_size if key == shares.BYTES else parse_iops)(value) if value[:1].isdigit() else None
+    if key not in shares.DEFAULTS or limit is None:
+        misuse(f"Invalid --share '{text}': use KEY=NUMBER, such as volumes=20k, with {', '.join(shares.DEFAULTS)}")
+    return key, limit
+
+
 def _terms(token: Token) -> str:
     """The further restrictions of a token, for the end of its line."""
     words = [f"at most {token.iops_max} requests/s"] * bool(token.iops_max)
     words += [f"at most {format_size(token.bandwidth_max)}/s"] * bool(token.bandwidth_max)
     words += [f"redundancy {' or '.join(token.redundancies)}"] * bool(token.redundancies)
     words += [f"class {' or '.join(token.disk_classes)}"] * bool(token.disk_classes)
+    words += [f"at most {limit} {shares.WORDS[key]}" for key, limit in token.share.items()]
     if token.expires is not None:
         words.append(f"{'expired' if token.is_expired(time.time()) else 'expires'} {minute_text(token.expires)}")
     return f" ({', '.join(words)})" if words else ""

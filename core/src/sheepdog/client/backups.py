@@ -7,9 +7,13 @@ import os
 from collections.abc import Iterable, Mapping
 
 from sheepdog.client import orders
+from sheepdog.client.ownership import read_ownership
 from sheepdog.client.states import VolumeStates
+from sheepdog.client.volume_state import VolumeState
 from sheepdog.model import labels
+from sheepdog.model.ownership import OWNERSHIP
 from sheepdog.model.protection import LastGood
+from sheepdog.model.schedule import is_pattern as is_pattern
 from sheepdog.model.settings import BACKED_UP, IDENTITY, LABELS, REPOSITORY, SCHEDULE, Change
 from sheepdog.toolkit.volume_info import encode_name
 
@@ -47,6 +51,14 @@ def with_labels(states: VolumeStates, names: Iterable[str], wanted: Mapping[str,
 def labels_text(wanted: Mapping[str, str]) -> str:
     """The labels as messages show them."""
     return labels.shown(wanted)
+
+
+def saved_settings(states: VolumeStates, snapshots: Iterable[VolumeState]) -> dict[str, dict[str, str]]:
+    """By volume, the texts that a backup keeps: the settings, and what a tenant has made of it and of the snapshots."""
+    found = states.settings()
+    for name, ownership in read_ownership(states.call, snapshots).items():
+        found.setdefault(name, {})[OWNERSHIP] = ownership.pack()
+    return found
 
 
 def without_schedule(settings: Mapping[str, str]) -> dict[str, str]:

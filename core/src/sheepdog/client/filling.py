@@ -15,10 +15,13 @@ from sheepdog.client.attributes import replace_attributes
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.connection import Buffer
 from sheepdog.client.encryption_record import read_record, write_record
+from sheepdog.client.ownership import store_ownership
 from sheepdog.client.volume_state import VolumeState
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import encryption_record, map_offset
+from sheepdog.model.ownership import OWNERSHIP, Ownership
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.schedule import is_selector
 from sheepdog.model.settings import CACHE, INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.opcodes import Flag
@@ -132,7 +135,8 @@ class Filling:
 
     def _wanted_settings(self) -> list[Change]:
         name = encode_name(self._state.name)
-        return [Change(subject, name, text) for subject, text in self._settings.items() if subject in BY_OPERATORS]
+        own = [subject for subject in BY_OPERATORS if subject != SCHEDULE or not is_selector(name)]
+        return [Change(subject, name, text) for subject, text in self._settings.items() if subject in own]
 
 
 class NewVolume(Filling):
@@ -205,6 +209,8 @@ class NewVolume(Filling):
         :raises Superseded: another command has changed the volume meanwhile; it stays incomplete.
         """
         self.flush()
+        if (text := self._settings.get(OWNERSHIP)) is not None:
+            store_ownership(self._states.call, self._claim.name, self._claim.note, Ownership.unpack(text))
         self._claim.release(self._wanted_settings())
 
 

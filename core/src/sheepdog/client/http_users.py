@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sheepdog.client import volume
+from sheepdog.client import orders, volume
 from sheepdog.client.admin import Call
 from sheepdog.errors import ProtocolError, RequestError, SheepdogError
 from sheepdog.model.attribute import Attribute
@@ -21,6 +21,7 @@ from sheepdog.model.http_users import (
     packed_bytes,
     unpack_users,
 )
+from sheepdog.model.settings import IDENTITY, TENANT_BYTES
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 
@@ -38,7 +39,7 @@ class TooManyUsers(SheepdogError):
 def read_users(call: Call) -> list[HttpUser]:
     """The users; none if the list was never written.
 
-    :raises ProtocolError: both copies are damaged.
+    :raises ProtocolError: both copies are damaged, or another volume has the name.
     """
     try:
         opened = volume.Volume.open(call, VOLUME)
@@ -46,6 +47,8 @@ def read_users(call: Call) -> list[HttpUser]:
         if error.result == Result.NO_VDI:
             return []
         raise
+    if opened.size != VOLUME_BYTES or _is_tenants(call):
+        raise ProtocolError(f"the volume {VOLUME_NAME} is not a list of users; rename it with 'dog vdi rename'")
     damaged: ProtocolError | None = None
     for at in (0, COPY_BYTES):
         try:
@@ -55,6 +58,11 @@ def read_users(call: Call) -> list[HttpUser]:
             damaged = error
     assert damaged is not None
     raise damaged
+
+
+def _is_tenants(call: Call) -> bool:
+    identity = orders.settings(call, IDENTITY, VOLUME).get(VOLUME, (0, ""))[1].encode()
+    return orders.settings(call, TENANT_BYTES, identity).get(identity, (0, ""))[1].startswith("0 ")
 
 
 @contextmanager

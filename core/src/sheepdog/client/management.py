@@ -78,6 +78,7 @@ from sheepdog.model.limits import object_bytes_for
 from sheepdog.model.rates import Rate
 from sheepdog.model.retention import Retention
 from sheepdog.model.scopes import Scope
+from sheepdog.model.shares import Share
 from sheepdog.model.tokens import Token
 from sheepdog.model.trash import Trashed
 
@@ -126,6 +127,7 @@ __all__ = [
     "SavedState",
     "Schedule",
     "Scope",
+    "Share",
     "SheepTooOld",
     "SheepdogError",
     "Snapshot",
@@ -241,6 +243,7 @@ class Client:
     volume_details = _blocking(Management.volume_details)
     delete_volume = _blocking(Management.delete_volume)
     held_bytes = _blocking(Management.held_bytes)
+    get_share = _blocking(Management.get_share)
     volume_users = _blocking(Management.volume_users)
 
     take_snapshot = _blocking(Management.take_snapshot)

@@ -16,6 +16,7 @@ from sheepdog.errors import ProtocolError, RequestError, VdiNotFound
 from sheepdog.management.errors import OLDER as OLDER
 from sheepdog.management.errors import SheepTooOld as SheepTooOld
 from sheepdog.model.settings import ANY_VOLUME, Change, batches, batches_by, change_bytes
+from sheepdog.model.texts import check_texts
 from sheepdog.wire import commands, extensions
 from sheepdog.wire.results import Result
 
@@ -48,6 +49,7 @@ def order(
     """
     import cbor2
 
+    check_texts(fields)
     # An answer can be as long as the request, so this brings the room along.
     response = call(extensions.VOLUME_ORDER, body=cbor2.dumps({"do": do, **fields, "room": bytes(room)}))
     if response.result == Result.INVALID_PARMS:

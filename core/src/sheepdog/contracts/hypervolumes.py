@@ -115,7 +115,7 @@ class Hypervolumes(Protocol):
 
         :param user: as for ``Volumes.open``.
         :raises VdiNotFound: no such name.
-        :raises InvalidParameters: it is not a hypervolume.
+        :raises InvalidParameters: it is not a hypervolume of 16 PiB, as ``create`` makes them.
         """
 
     async def elsewhere(self, vid: int) -> bool:
@@ -125,5 +125,5 @@ class Hypervolumes(Protocol):
         """Deletes the volume, even if it is open. Its space is freed in the background.
 
         :raises VdiNotFound: no such name.
-        :raises InvalidParameters: an ordinary volume has the name. It stays.
+        :raises InvalidParameters: another kind of volume has the name. It stays.
         """

@@ -55,11 +55,14 @@ from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
 from sheepdog.daemon.management.details import Details
 from sheepdog.daemon.management.holdings import Holdings
+from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.job_commands import JobCommands
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
+from sheepdog.daemon.management.shares import Shares
 from sheepdog.daemon.management.status import Status
+from sheepdog.daemon.management.tenant_facts import TenantFacts
 from sheepdog.daemon.management.tenants import Tenants
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.metadata.codings import Codings
@@ -202,12 +205,16 @@ class Control:
         )  # fmt: skip
         listing = Listing(self.vdis, self.headers, keys, contents)
         holdings, self.terms = Holdings(self.vdis, listing), Terms(self.vdis, listing, clock)
+        shares, inheritance = Shares(self.vdis, listing, self.terms, clock), Inheritance(self.vdis, listing)
         tenants: Tenants = Tenants(
-            self.vdis, self.commands, self.attachments, listing, holdings, self.terms, self.features, clock
-        )
+            self.vdis, self.commands, self.attachments, listing, holdings, self.terms, shares, inheritance,
+            self.features, clock,
+        )  # fmt: skip
         creation = Creation(
-            self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, contents, services.random
-        )
+            self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, shares, inheritance, contents,
+            services.random,
+        )  # fmt: skip
+        self.health.sources.append(TenantFacts(self.vdis, listing, self.terms, shares, clock, spawn).facts)
         status = Status(self.vdis, self.overview, peers)
         add(commands.Describe, listing.describe)
         add(commands.List, listing.page)

@@ -152,6 +152,15 @@ class VdiTable:
         found = (known for snapshots in (False, True) for known in self.by_name(name + b"\0", snapshots=snapshots))
         return sorted(found, key=lambda known: known.vid)
 
+    def has_name(self, name: bytes) -> bool:
+        """Whether a volume or a snapshot has this name."""
+        return any(next(self.by_name(name + b"\0", snapshots=one), None) for one in (False, True))
+
+    @property
+    def ambiguous(self) -> set[bytes]:
+        """The names of working volumes that can mean something else too (``model.names``)."""
+        return {self._states[vid].name for vid in self._families.names.ambiguous}
+
     def by_name(self, prefix: bytes, *, snapshots: bool, start: bytes = b"") -> Iterator[VdiState]:
         """See ``NameIndex.vids``."""
         return map(self._states.__getitem__, self._families.names.vids(prefix, snapshots=snapshots, start=start))

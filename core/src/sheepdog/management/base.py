@@ -18,6 +18,7 @@ from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld, typed
 from sheepdog.management.records import ById, Fields, Page, SnapshotRef, VolumeRef
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import IDENTITY
+from sheepdog.model.texts import check_texts
 from sheepdog.model.tokens import digest_of
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire import commands
@@ -68,8 +69,9 @@ class Operations:
     async def _scoped_order(self, command: Command) -> Fields:
         """Returns the answer to a command that the sheep limits to the scope, or that is about a ``Target``."""
         command.scope, command.bearer = self._scope.pack() if self._scope.restricted else None, self._token
+        check_texts(fields := command.pack())
         try:
-            answer = await self._channel.send(command.do, command.pack())
+            answer = await self._channel.send(command.do, fields)
         except (TransportError, ProtocolError):
             raise
         except SheepdogError as refusal:

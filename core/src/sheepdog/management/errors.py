@@ -42,7 +42,7 @@ class NotPermitted(RequestError):
 
 
 class QuotaExceeded(RequestError):
-    """The volumes, snapshots and trash of the caller's scope would be larger than its quota."""
+    """The volumes, snapshots and trash of the caller's scope would exceed its quota or its share."""
 
     result = Result.QUOTA_EXCEEDED
 

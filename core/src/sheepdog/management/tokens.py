@@ -16,6 +16,7 @@ from sheepdog.model.disk_classes import ANY, class_name
 from sheepdog.model.rates import PER_SECOND_MAX
 from sheepdog.model.scopes import CHOICES_MAX
 from sheepdog.model.settings import TOKEN, Change
+from sheepdog.model.shares import checked_share
 from sheepdog.model.tokens import REVOKED_TEXT, digest_of, has_terms, pack_token, unpack_token, valid_token
 from sheepdog.model.tokens import Token as Token
 from sheepdog.toolkit.volume_info import decode_name, encode_name
@@ -42,6 +43,7 @@ class TokenOperations(Operations):
         redundancies: Sequence[str] = (),
         disk_classes: Sequence[str] = (),
         lifetime_s: float | None = None,
+        share: Mapping[str, int] | None = None,
     ) -> str:
         """Creates a token for the REST API, and returns it. The cluster cannot show it again.
 
@@ -54,7 +56,8 @@ class TokenOperations(Operations):
         :param redundancies: those that its new volumes may have. The first replaces a default that is not among them.
         :param disk_classes: likewise; ``any`` stands for no class.
         :param lifetime_s: it expires after so many seconds.
-        :raises MemberTooOld: one of the last five needs a finished upgrade.
+        :param share: limits in place of the defaults, by the keys of ``get_share`` (since API 1.4).
+        :raises MemberTooOld: one of the last six needs a finished upgrade.
         :raises NameTaken: a token has that name. If the first call timed out, revoke it and create it again.
         """
         if not re.fullmatch(NAME_PATTERN, name):
@@ -78,9 +81,14 @@ class TokenOperations(Operations):
             name, role, prefix, wanted, None if quota_bytes is None else checked_size(quota_bytes), now, iops_max,
             bandwidth_max, tuple(str(checked_redundancy(text)) for text in allowed),
             tuple(class_name(text) or ANY for text in classes), lifetime_s and now + lifetime_s,
+            checked_share(share or {}),
         )  # fmt: skip
+        if token.share and not token.scope.restricted:
+            raise InvalidParameters("only a tenant has a share: give the token a prefix, labels or a quota")
         version, text = await self._token_setting(name)
-        if has_terms(token):
+        if token.share:
+            await self._order(commands.Share())  # an older sheep would not enforce it
+        elif has_terms(token):
             await self._order(commands.Tenants())
         if (before := unpack_token(name, text)) is None or before.is_expired(now):
             try:

@@ -16,8 +16,10 @@ from sheepdog.model import labels as label_rules
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX, BLOCK_SIZE_SHIFT_MIN, HYPERVOLUME_BYTES_MAX
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.shares import Share
 from sheepdog.model.sizes import format_size
 from sheepdog.model.temporary_snapshots import is_temporary
+from sheepdog.model.texts import check_texts
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire import commands
 
@@ -61,6 +63,7 @@ class VolumeOperations(Operations):
             return volume_of(await self._scoped_order(command))
         from sheepdog.management import encryption
 
+        check_texts(passphrase)
         passphrase = passphrase.encode() if isinstance(passphrase, str) else passphrase
         object_bytes = object_bytes or (await self._scoped_order(commands.Defaults()))["object"]
         command.luks = await self._channel.compute(partial(encryption.new_header, passphrase, object_bytes, os.urandom))
@@ -227,6 +230,13 @@ class VolumeOperations(Operations):
         What an operator has made in the scope does not count.
         """
         return int((await self._scoped_order(commands.Quota()))["held"])
+
+    async def get_share(self) -> dict[str, Share]:
+        """Returns the use and the limit of ``volumes``, ``snapshots``, ``jobs``, ``ids``, ``rows`` and ``bytes``.
+
+        It is empty for an operator, and for a scope that no token has (since API 1.4).
+        """
+        return {key: Share(*pair) for key, pair in (await self._scoped_order(commands.Share()))["share"].items()}
 
     async def volume_users(self, volume: VolumeRef) -> list[str]:
         """Describes up to ten clients that have the volume open on any node."""

@@ -23,6 +23,7 @@ class Feature(StrEnum):
     DRAIN = "drain"
     METADATA = "metadata"
     RECODING = "recoding"
+    SHARES = "shares"
     STRIPE_UNITS = "stripe-units"
     TENANTS = "tenants"
     THIN = "thin"

@@ -21,6 +21,7 @@ from sheepdog.model.path_health import path_findings
 from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
 from sheepdog.model.store_health import damage_findings, filesystem_notices
+from sheepdog.model.tenant_health import tenant_findings
 
 HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
 WORDS = ("healthy", "degraded", "broken")
@@ -39,7 +40,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class", "census", "degraded", "unreadable", "job", "module",
+    "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -112,6 +113,7 @@ def judge(facts: Facts) -> list[Problem]:
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
         _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores, _jobs, _modules,
+        _tenants,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
@@ -409,6 +411,10 @@ def _stores(facts: Facts) -> Iterator[Problem]:
 def _jobs(facts: Facts) -> Iterator[Problem]:
     for needed, text, advice in job_findings(health for _, health in _answers(facts)):
         yield Problem(DEGRADED if needed else HEALTHY, "job", text, advice)
+
+
+def _tenants(facts: Facts) -> Iterator[Problem]:
+    return map(Problem._make, tenant_findings(health for _, health in _answers(facts)))
 
 
 def _modules(facts: Facts) -> Iterator[Problem]:

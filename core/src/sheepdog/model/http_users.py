@@ -17,6 +17,7 @@ from sheepdog.model.hosts import from_fields
 Buffer = bytes | bytearray | memoryview
 
 VOLUME_NAME = "http-users"
+READER = "http"  # the user as which front ends open it
 VOLUME_BYTES = 4 * 1024 * 1024
 COPY_BYTES = VOLUME_BYTES // 2  # room for each of the two
 ACCOUNT_DEFAULT = "s3"

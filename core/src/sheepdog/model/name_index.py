@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 
+from sheepdog.model.names import is_ambiguous
 from sheepdog.model.tag_index import TagIndex
 from sheepdog.model.vdi_state import VdiState
 
@@ -17,12 +18,14 @@ def sort_key(state: VdiState) -> bytes:
 class NameIndex:
     """Has every state that is not deleted."""
 
-    __slots__ = ("_keys", "tags", "unnamed")
+    __slots__ = ("_keys", "ambiguous", "tags", "unnamed")
 
     def __init__(self, states: Iterable[VdiState]) -> None:
         living = [state for state in states if not state.deleted]
         self.unnamed = {state.vid for state in living if not state.name}
         """The vids whose name has not been read yet."""
+        self.ambiguous = {state.vid for state in living if not state.snapshot and is_ambiguous(state.name)}
+        """The working volumes whose names can mean something else too."""
         self.tags = TagIndex(state.vid for state in living if state.snapshot)
         self._keys = {
             snapshot: sorted(sort_key(state) for state in living if state.name and state.snapshot == snapshot)
@@ -33,6 +36,7 @@ class NameIndex:
         """The state of a vid has changed; ``None`` stands for an unknown one."""
         if old is not None and not old.deleted:
             self.unnamed.discard(old.vid)
+            self.ambiguous.discard(old.vid)
             self.tags.forget(old.vid)
             if old.name:
                 keys, key = self._keys[old.snapshot], sort_key(old)
@@ -42,6 +46,8 @@ class NameIndex:
         if new is not None and not new.deleted:
             if new.snapshot:
                 self.tags.unread.add(new.vid)
+            elif is_ambiguous(new.name):
+                self.ambiguous.add(new.vid)
             if new.name:
                 insort(self._keys[new.snapshot], sort_key(new))
             else:

@@ -246,6 +246,11 @@ def is_pattern(name: str) -> bool:
     return any(mark in name for mark in "*?[")
 
 
+def is_selector(name: bytes) -> bool:
+    """Whether a schedule of that name selects volumes by a pattern or by labels. It belongs to no volume then."""
+    return name.startswith(b"--label ") or is_pattern(name.decode("latin-1"))
+
+
 def pattern(name: str) -> re.Pattern[str]:
     """What the names match that are meant: as in a shell, letter case counts."""
     return re.compile(translate(name))

@@ -27,7 +27,7 @@ _KEPT_BY_NODES = frozenset(
         settings.TRASHED, settings.TRASHED_SETTING, settings.REVOKED, settings.LOCAL_ACCESS, settings.HOST_CERTIFICATES,
         settings.MAINTENANCE, settings.DRAINING, settings.DRAINING_DISK, settings.REMOVED, settings.MOVING,
         settings.FLATTENING, settings.TENANT_SNAPSHOT, settings.TENANT_ADOPTED, *settings.OF_TENANTS_VOLUMES,
-        settings.JOB, settings.HOST,
+        settings.JOB, settings.HOST, settings.TENANT_SHARE, settings.TENANT_RESTRICTED,
     }
 )  # fmt: skip
 

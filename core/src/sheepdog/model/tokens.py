@@ -9,12 +9,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from typing import Literal
 
-from sheepdog.errors import ProtocolError
+from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.scopes import Scope
+from sheepdog.model.shares import DEFAULTS, checked_share
 
 REVOKED_TEXT = "{}"
 _SINCE_1_3 = ("iops_max", "bandwidth_max", "redundancies", "disk_classes", "expires")
@@ -41,6 +42,8 @@ class Token:
     """Likewise; ``any`` stands for no class."""
     expires: float | None = None
     """From then on it is refused; ``None`` for never."""
+    share: dict[str, int] = field(default_factory=dict)
+    """The limits of its share that differ from the defaults (since API 1.4)."""
 
     @property
     def scope(self) -> Scope:
@@ -67,7 +70,8 @@ def digest_of(secret: str) -> str:
 
 def pack_token(token: Token, digest: str) -> str:
     """The text of the setting."""
-    fields = {key: value for key, value in asdict(token).items() if key != "name" and (value or key not in _SINCE_1_3)}
+    optional = (*_SINCE_1_3, "share")
+    fields = {key: value for key, value in asdict(token).items() if key != "name" and (value or key not in optional)}
     return json.dumps(fields | {"digest": digest})
 
 
@@ -80,10 +84,11 @@ def unpack_token(name: str, text: str | None) -> Token | None:
             name, fields["role"], fields["prefix"], fields["labels"], fields["quota_bytes"], float(fields["created"]),
             fields.get("iops_max", 0), fields.get("bandwidth_max", 0), tuple(fields.get("redundancies", ())),
             tuple(fields.get("disk_classes", ())), float(fields["expires"]) if "expires" in fields else None,
+            checked_share({key: limit for key, limit in fields.get("share", {}).items() if key in DEFAULTS}),
         )  # fmt: skip
         Scope.unpack(token.scope.pack())
         return token if token.role in ("administrator", "client") and fields["digest"].isascii() else None
-    except (ValueError, TypeError, LookupError, AttributeError, ProtocolError):
+    except (ValueError, TypeError, LookupError, AttributeError, ProtocolError, InvalidParameters):
         return None
 
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from sheepdog.contracts.services import Volume, Volumes, completed
 from sheepdog.errors import ProtocolError, VdiNotFound
-from sheepdog.model.http_users import COPY_BYTES, HEAD_BYTES, VOLUME_NAME, HttpUser, packed_bytes, unpack_users
+from sheepdog.model.http_users import COPY_BYTES, HEAD_BYTES, READER, VOLUME_NAME, HttpUser, packed_bytes, unpack_users
 
 FIRST_BYTES = 4096
 
@@ -18,7 +18,7 @@ async def read_http_users(volumes: Volumes) -> Sequence[HttpUser]:
     :raises SheepdogError: the list cannot be read.
     """
     try:
-        volume = await volumes.open(VOLUME_NAME, read_only=True, user="http")
+        volume = await volumes.open(VOLUME_NAME, read_only=True, user=READER)
     except VdiNotFound:
         return ()
     try:

@@ -7,7 +7,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from sheepdog.errors import ProtocolError
 from sheepdog.model import labels
@@ -19,6 +19,13 @@ logger = logging.getLogger(__name__)
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name
 Edit: TypeAlias = tuple[str, bytes, str | None]  # subject, name and text
+
+
+class Written(NamedTuple):
+    """How many settings this node has stored since its start, and their size. Both only grow."""
+
+    rows: int = 0
+    size_bytes: int = 0
 
 
 def size_of(subject: str, name: bytes, text: str | None) -> int:
@@ -38,6 +45,7 @@ class View:
 
     def __init__(self) -> None:
         self.size_bytes = 0
+        self.written = Written()
         self.names: dict[str, bytes] = {}
         """The name of each volume by its id."""
         self.labelled: dict[tuple[str, str], list[bytes]] = {}
@@ -104,7 +112,9 @@ class View:
             live.pop(name, None)
             return
         live[name] = setting
-        self.size_bytes += size_of(subject, name, setting.text)
+        if size := size_of(subject, name, setting.text):
+            self.size_bytes += size
+            self.written = Written(self.written.rows + 1, self.written.size_bytes + size)
         if subject == IDENTITY:
             self.names[setting.text] = name
 

@@ -181,6 +181,23 @@ class Quota(Command):
     do, query = "quota", True
 
 
+class Share(Command):
+    do, query = "share", True
+
+
+class Own(Command):
+    """Is skipped unless the volume is being filled under that ``note``. ``model.ownership`` explains the rest."""
+
+    do = "own"
+    name: bytes = b""
+    note: str = ""
+    low: int | None = None
+    high: int = 0
+    labels: str = ""
+    cache: str = ""
+    tags: Sequence[bytes] = ()
+
+
 class Tenants(Command):
     do, query = "tenants", True
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from dataclasses import dataclass, field
 from typing import Literal
@@ -113,8 +114,22 @@ class Guard:
                 if not message.get("more_body"):
                     if body.count(b",") > BODY_COMMAS_MAX:  # the framework reports each wrong item, which takes long
                         return failure(413, "InvalidParameters", f"a request body has at most {BODY_COMMAS_MAX} items")
+                    if _has_half_a_character(body):
+                        _audit(connection, caller, "", "invalid request")
+                        return failure(422, "InvalidParameters", "a text is not valid Unicode; send it as UTF-8")
                     return bytes(body)
         return failure(408, "TransportError", f"the request body did not arrive within {BODY_S:.0f} s")
+
+
+def _has_half_a_character(body: bytearray) -> bool:
+    """Whether a string of the JSON has a lone surrogate, other than those for the bytes of a name that is not UTF-8."""
+    try:
+        json.dumps(json.loads(body), ensure_ascii=False).encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError:
+        return True
+    except (ValueError, RecursionError):
+        pass  # the framework answers
+    return False
 
 
 def _only_reads(connection: Connection) -> bool:

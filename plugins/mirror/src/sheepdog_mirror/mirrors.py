@@ -22,6 +22,7 @@ from sheepdog.client import orders, volume
 from sheepdog.client.api import CACHE, INCOMPLETE, LABELS, LIMIT, MIRRORED, Change, LastGood, encode_name
 from sheepdog.client.claims import Claim
 from sheepdog.client.orders import Expected, Superseded
+from sheepdog.client.ownership import read_ownership, store_ownership
 from sheepdog.client.states import TOGETHER_MAX, Filling, VolumeState, VolumeStates
 from sheepdog.errors import ConfigError, RequestError, VdiExists, VdiLocked
 from sheepdog_mirror.notes import TAG, Note, new_tag, newest, sequence_of, time_of, unpack_note
@@ -316,9 +317,12 @@ class Mirror:
     def _confirm(self, pairs: Sequence[_Pair], frozen: Sequence[VolumeState], now: float) -> None:
         """The copies have the settings of their volumes, and the second cluster knows how old they are."""
         settings, sent = self._source.settings(), {state.name for state in frozen}
-        wanted = {}
+        owned, wanted = read_ownership(self._source.call), {}
         for pair in pairs:
             name = pair.claim.name
+            if pair.name in owned:
+                with suppress(Superseded):  # the change below reports it
+                    store_ownership(self._target.call, name, pair.claim.note, owned[pair.name])
             changes = [Change(subject, name, settings.get(pair.name, {}).get(subject)) for subject in ALONG]
             changes.append(Change(MIRRORED, name, LastGood(now, f"from cluster {self._from}").pack()))
             if pair.name not in sent:

@@ -41,6 +41,7 @@ from sheepdog.modules import (
     encode_name,
     expect_vid,
     pack_numbers,
+    schedule_rules,
     stable_id,
     subjects,
     trash_rules,
@@ -201,6 +202,8 @@ class Trash(Kind):
         if found.outcome is LookupOutcome.FOUND or name in self._settings.of(subjects.INCOMPLETE):
             raise VdiExists(f"another volume has the name {decode_name(name)}; restore this one under a new name")
         kept = [Change(one, name, self._settings.trashed_text(entry.id, one)) for one in KEPT]
+        if schedule_rules.is_selector(encode_name(entry.name)):  # that schedule was not the volume's
+            kept = [one._replace(text=None) if one.subject == subjects.SCHEDULE else one for one in kept]
         ids = [Change(subjects.TRASHING, name, RESTORING + entry.id), Change(subjects.IDENTITY, name, entry.id)]
         await self._settings.change_even_if_full([*ids, *kept])
         await self._catalog.continue_from(lock, replace(header, name=name), found)

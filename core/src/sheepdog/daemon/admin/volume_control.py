@@ -14,6 +14,7 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
+from sheepdog.model.names import HTTP_USERS, export_bases, is_object_store
 from sheepdog.model.vdi_state import LockState
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.payloads import VdiRequest
@@ -30,12 +31,19 @@ class VolumeControl:
         self._commands = commands
         self.now = clock.monotonic
         self.present = vdis.present
-        self.present_name = vdis.settings.present_name
+        self.is_tenants_volume = vdis.settings.is_tenants_volume
         self.open_elsewhere = vdis.users.elsewhere
         self.keep_lock = locks.keep
         self.release = locks.give_up
         self.owner_of_copy = vdis.state.owner_of_copy
         self.copy_shares = vdis.state.copy_shares
+
+    def present_name(self, name: bytes) -> bytes:
+        """A former name leads to its volume only if it means nothing else, so that a rename ends a collision."""
+        present = self._vdis.settings.present_name(name)
+        if present != name and (name == HTTP_USERS or any(map(self._state.vdis.has_name, export_bases(name)))):
+            return name
+        return present
 
     def refuse_incomplete(self, name: bytes) -> None:
         """What follows does not ask this: whoever fills a volume opens it, too.
@@ -88,8 +96,8 @@ class VolumeControl:
 
         async def guard(lock: ClusterLock) -> None:
             _, header = (await self._vdis.lookup(lock, name)).found()
-            if not header.is_hypervolume:
-                raise InvalidParameters(f"volume {decode_name(name)} is not a hypervolume")
+            if not is_object_store(header.is_hypervolume, header.vdi_size):
+                raise InvalidParameters(f"volume {decode_name(name)} is not a hypervolume of a front end")
 
         with guarded(guard):
             await self._commands.delete(Which(name), How(force=True))

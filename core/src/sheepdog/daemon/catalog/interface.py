@@ -59,6 +59,9 @@ class VdiControl(Protocol):
         :raises TagNotFound: no such snapshot of the name.
         """
 
+    def is_tenants_volume(self, name: bytes) -> bool:
+        """Whether a tenant has created the volume of that name."""
+
     def present_name(self, name: bytes) -> bytes:
         """What the VDI is called that had the name last; the name itself, if one has it now or never had."""
 

@@ -19,7 +19,9 @@ from sheepdog.daemon.catalog.vdi import Vdis, child_of
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock
 from sheepdog.daemon.management.holdings import Holdings, Sized, is_reserved
+from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.listing import Listing, requested_labels, visible_bytes
+from sheepdog.daemon.management.shares import Shares
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import payload_bytes, stored_bytes
@@ -37,6 +39,8 @@ from sheepdog.model.disk_classes import class_name
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, InodeHeader, check_name
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.model.names import check_tenant_tag
+from sheepdog.model.ownership import Restrictions
 from sheepdog.model.policy import CopyPolicy, redundancy_text
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
@@ -83,6 +87,8 @@ class Creation:
     _listing: Listing
     _holdings: Holdings
     _terms: Terms
+    _shares: Shares
+    _inheritance: Inheritance
     _contents: Callable[[], VolumeContents]
     _rng: random.Random
 
@@ -112,6 +118,7 @@ class Creation:
             policy = self._terms.redundancy(scope, CopyPolicy(wanted.copies, wanted.copy_policy))
             wanted = replace(wanted, copies=policy.copies, copy_policy=policy.policy)
             self._terms.check_object_size(wanted.block_size_shift)
+            self._terms.check_size(scope, hyper, wanted.vdi_size)
             self._choose_class(scope, command, "")
         _check_size(wanted.vdi_size, hyper, min(wanted.block_size_shift, 63) or state.block_size_shift)
         if command.write_back and (wanted.copy_policy if wanted.copies else state.copy_policy):
@@ -189,17 +196,22 @@ class Creation:
                 raise _Exists(found.header) if found.unreadable is None else _taken(name)
             if found.outcome is LookupOutcome.FOUND:
                 raise _taken(name)
-            if scope.restricted and name in self._settings.of(INCOMPLETE):
-                raise _taken(name)  # an operator's restore or import is about to make it
+            if scope.restricted:
+                self._terms.check_new_name(scope, name)
             if found.vid and scope.labels:
                 raise VdiExists("snapshots of that name exist")  # the labels would bring them into the scope
             base = None if parent is None else await parent()
             records = []
             if scope.restricted:
-                await self._holdings.grow(scope, identity, 0, size)
-                texts[LIMIT] = self._terms.first_limit(scope, None if base is None else base.name)
+                records = await self._shares.admit(volumes=1, ids=1)
+                records += await self._holdings.growth(scope, identity, 0, size)
+                inherited = Restrictions() if base is None else self._inheritance.restrictions(base)
+                texts[LIMIT] = self._terms.first_limit(scope, inherited.limit)
                 own = ((TENANT_LABELS, texts[LABELS]), (TENANT_CACHE, texts[CACHE]))
-                records = [Change(subject, identity.encode(), text) for subject, text in own if text]
+                records += [Change(subject, identity.encode(), text) for subject, text in own if text]
+                if inherited.write_through:  # a cache mode that differs from the tenant's is the operator's
+                    texts[CACHE] = None
+                    records.append(Change(TENANT_CACHE, identity.encode(), WRITE_BACK))
             if note and name not in self._settings.of(INCOMPLETE):  # an import has closed the name with its own note
                 texts[INCOMPLETE] = note
             await self._store(name, texts, *records)
@@ -282,9 +294,11 @@ class Creation:
             if len(taken) == len(volumes) and not command.exclusive:
                 raise _Exists(*taken)
             if scope.restricted and not taken:
+                check_tenant_tag(decode_name(tag))
+                records = await self._shares.admit(snapshots=len(volumes), ids=len(volumes))
                 luks = await self._listing.encryption([ListedVdi(one.vdi_id, one) for one in working])
                 sized = [Sized(one, visible_bytes(one, luks.get(one.vdi_id))) for one in working]
-                await self._holdings.add_snapshots(scope, sized, tag)
+                await self._holdings.add_snapshots(scope, sized, tag, records)
 
         try:
             twins = await self._commands.together.make(
@@ -315,15 +329,17 @@ class Creation:
         name, scope = command.name, Scope.unpack(command.scope)
         async with self._vdis.sequencer.exclusive() as lock:
             found = await self._vdis.lookup(lock, name)
-            self._terms.check_visible(scope, name)
+            self._terms.check_visible(scope, name, found.header)
             vid, header = found.found()
             expect_vid(command.vid, vid)
             self._vdis.refuse_incomplete(name, b"", 0)
             luks = await self._contents().luks(ListedVdi(vid, header))
             stored = self._stored_size(header, luks, command.size)
             if scope.restricted:
+                self._terms.check_size(scope, header.is_hypervolume, stored)
                 sizes = (visible_bytes(one, luks) for one in (header, replace(header, vdi_size=stored)))
-                await self._holdings.grow(scope, self._terms.identity_of(name).decode(), *sizes)
+                records = await self._holdings.growth(scope, self._terms.identity_of(name).decode(), *sizes)
+                await self._settings.change_in_batches(records)
             identity = self._settings.text(IDENTITY, name)
             await self._header_writes.grow(lock, vid, header, stored)
         await self._vdis.barrier.wait()

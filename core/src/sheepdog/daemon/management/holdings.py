@@ -17,7 +17,7 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.daemon.management.listing import Listing, is_hidden, visible_bytes
 from sheepdog.errors import RequestError
 from sheepdog.management.errors import QuotaExceeded
 from sheepdog.model import labels
@@ -32,11 +32,13 @@ from sheepdog.model.settings import (
     IDENTITY,
     LABELS,
     OF_TENANTS_VOLUMES,
+    RENAMED,
     TENANT_ADOPTED,
     TENANT_BYTES,
     TENANT_CACHE,
     TENANT_HOSTS,
     TENANT_LABELS,
+    TENANT_RESTRICTED,
     TENANT_SNAPSHOT,
     TRASHED,
     Change,
@@ -46,6 +48,7 @@ from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.model.trash import Trashed
 from sheepdog.model.vdi_lookup import LookupOutcome
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.model.vid_lists import unpack_numbers
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
@@ -74,6 +77,7 @@ class Holdings:
         self._settings = vdis.settings
         self._listing = listing
         self._records_kept = 0  # by the last sweep
+        self._swept_bytes = 0  # of settings that had been written by then
 
     # ---- counting
 
@@ -136,14 +140,15 @@ class Holdings:
 
     # ---- changes
 
-    async def grow(self, scope: Scope, identity: str, size: int, new_size: int) -> None:
-        """Admits that a volume is about to grow. A new one grows from 0.
+    async def growth(self, scope: Scope, identity: str, size: int, new_size: int) -> list[Change]:
+        """Admits that a volume is about to grow, and returns the record to store first. A new one grows from 0.
 
         :raises QuotaExceeded: the scope has no room for it.
         """
-        if scope.restricted and (new_size > size or not size):
-            text = f"{size - self._charge(identity, size)} {new_size}"
-            await self._admit(scope, new_size - size, [Change(TENANT_BYTES, identity.encode(), text)])
+        if not scope.restricted or 0 < size >= new_size:
+            return []
+        await self._admit(scope, new_size - size)
+        return [Change(TENANT_BYTES, identity.encode(), f"{size - self._charge(identity, size)} {new_size}")]
 
     async def shrunk(self, name: bytes) -> None:
         """After a rollback, keeps the bytes that the volume has lost from counting again if an operator adds them.
@@ -160,15 +165,16 @@ class Holdings:
                 text = f"{size - self._charge(identity, size)} {size}"
                 await self._settings.change_in_batches([Change(TENANT_BYTES, identity.encode(), text)])
 
-    async def add_snapshots(self, scope: Scope, volumes: Sequence[Sized], tag: bytes) -> None:
-        """Admits that the present states of these volumes are about to become snapshots.
+    async def add_snapshots(self, scope: Scope, volumes: Sequence[Sized], tag: bytes, more: Sequence[Change]) -> None:
+        """Admits that the present states of these volumes are about to become snapshots, and stores ``more`` with that.
 
         :raises QuotaExceeded: the scope has no room for them.
         """
         records = [Change(TENANT_SNAPSHOT, _id_of(one.header), tag.hex()) for one in volumes]
-        await self._admit(scope, sum(one.size_bytes for one in volumes), records)
+        await self._admit(scope, sum(one.size_bytes for one in volumes))
+        await self._settings.change_in_batches([*records, *more])
 
-    async def _admit(self, scope: Scope, more_bytes: int, records: Sequence[Change]) -> None:
+    async def _admit(self, scope: Scope, more_bytes: int) -> None:
         if scope.quota_bytes is not None and more_bytes:
             held = await self.held_bytes(scope)
             if held + more_bytes > scope.quota_bytes:
@@ -177,18 +183,21 @@ class Holdings:
                     f"leaves no room for {more_bytes} more; delete or purge some, or ask for a larger quota"
                 )
         await self._sweep()
-        await self._settings.change_in_batches(records)
 
     async def _sweep(self) -> None:
-        """Removes the records of what no longer exists, whenever their number has doubled."""
-        subjects, table = (*OF_TENANTS_VOLUMES, TENANT_SNAPSHOT), self._state.vdis
+        """Removes the records of what no longer exists, whenever their number has doubled or they may be large."""
+        subjects, table = (*OF_TENANTS_VOLUMES, TENANT_SNAPSHOT, TENANT_RESTRICTED, RENAMED), self._state.vdis
         total = sum(len(self._settings.of(subject)) for subject in subjects)
-        if total <= 2 * self._records_kept + AT_ONCE:
+        written = self._settings.written.size_bytes
+        if total <= 2 * self._records_kept + AT_ONCE and written <= self._swept_bytes + self._settings.bytes_max // 32:
             return
         identities, stale = {setting.text for setting in self._settings.of(IDENTITY).values()}, []
         for subject in subjects:
             for count, name in enumerate(list(self._settings.of(subject)), 1):
-                if subject == TENANT_SNAPSHOT:
+                if subject == RENAMED:
+                    vids = unpack_numbers(self._settings.text(subject, name) or "")
+                    alive = not vids or any(vid not in table.deleted for vid in vids) or table.has_name(name)
+                elif subject in (TENANT_SNAPSHOT, TENANT_RESTRICTED):
                     alive = (vid := vid_in(name.decode())) in table.in_use and vid not in table.deleted
                 else:
                     alive = name.decode() in identities or name in self._settings.of(TRASHED)
@@ -197,7 +206,7 @@ class Holdings:
                 if not count % AT_ONCE:
                     await checkpoint()
         await self._settings.change_in_batches(stale)
-        self._records_kept = total - len(stale)
+        self._records_kept, self._swept_bytes = total - len(stale), written
 
     # ---- clusters of earlier releases
 
@@ -217,6 +226,8 @@ class Holdings:
             async for header, size in self._members(scope):
                 if not header.create_time:
                     complete = False
+                elif is_hidden(scope, header.is_hypervolume, size):
+                    continue
                 elif not header.is_snapshot:
                     if (identity := self._settings.text(IDENTITY, header.name)) is None:
                         identity = _id_of(header).decode()

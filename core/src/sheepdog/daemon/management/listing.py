@@ -26,6 +26,7 @@ from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagN
 from sheepdog.model import labels, trash
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
+from sheepdog.model.names import HTTP_USERS, is_object_store
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change
@@ -71,6 +72,8 @@ class Listing:
             else:
                 vid = await self._find(command.name, command.tag, command.id, scope)
             for row in await self.rows([vid]):
+                if is_hidden(scope, row["hyper"], row["size"]):
+                    raise VdiNotFound(f"there is no volume {decode_name(command.name) or command.identity}")
                 same = command.identity is None or row["settings"].get(IDENTITY) == command.identity
                 if same and row["snapshot"] == snapshot and self.contains(scope, row["name"]):
                     return row
@@ -107,6 +110,9 @@ class Listing:
             and trash.identity_in(name) in self._settings.of(TRASHED)
         ):
             return False  # a tenant reaches the trash only through its entries
+        by_prefix = scope.restricted and not scope.labels and scope.names is None
+        if name == HTTP_USERS and by_prefix and not self._settings.is_tenants_volume(name):
+            return False  # it has the secrets of S3
         its = labels.unpack(self._settings.text(LABELS, name)) if scope.labels else {}
         return scope.contains(decode_name(name), its)
 
@@ -166,6 +172,11 @@ class Listing:
             if not count % AT_ONCE:
                 await checkpoint()
         return found
+
+    async def snapshots_of(self, name: bytes) -> list[InodeHeader]:
+        """The snapshots that have the name."""
+        members = await self.members(Scope(names=frozenset([decode_name(name)])))
+        return [vdi.header for vdi in await self.read([known.vid for known in members if known.snapshot])]
 
     def _candidates(
         self, scope: Scope, prefix: bytes, snapshots: bool, start: bytes, wanted: Iterable[tuple[str, str]] = ()
@@ -247,7 +258,7 @@ class Listing:
                     row = await self.describe(commands.Describe(name=name))
             if row is not None and row["name"] == name and self.contains(scope, name):
                 found[key] = row
-        return found
+        return {key: row for key, row in found.items() if not is_hidden(scope, row["hyper"], row["size"])}
 
     async def read(self, vids: Sequence[int]) -> Sequence[ListedVdi]:
         """The headers of those that are not deleted. One whose inode is unavailable has no time of creation."""
@@ -345,6 +356,11 @@ def _in_all(lists: Sequence[Sequence[bytes]], prefix: bytes, start: bytes) -> It
             return
         if all((found := bisect_left(names, name)) < len(names) and names[found] == name for names in lists):
             yield name
+
+
+def is_hidden(scope: Scope, hyper: bool, size_bytes: int) -> bool:
+    """Whether a volume is outside the scope although its name fits: accounts and buckets of S3 are no tenant's."""
+    return scope.restricted and scope.names is None and is_object_store(hyper, size_bytes)
 
 
 def requested_labels(text: str) -> dict[str, str]:

@@ -2,7 +2,8 @@
 
 A command with ``bearer`` is carried out only while that token is valid. One with a restricted ``scope`` is a
 tenant's, and is refused unless this module has a rule for it. A rule decides under the cluster-wide lock, in the same
-turn as the change. ``terms`` says what a tenant may ask for, and ``holdings`` keeps its quota.
+turn as the change. ``terms`` says what a tenant may ask for, ``holdings`` keeps its quota, and ``shares`` its
+part of what all callers share.
 """
 
 from __future__ import annotations
@@ -27,8 +28,11 @@ from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
 from sheepdog.daemon.management.holdings import Holdings
+from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.daemon.management.shares import Shares
 from sheepdog.daemon.management.terms import WIDE_SCHEDULES_MAX, Terms
+from sheepdog.daemon.metadata import reserve
 from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.errors import (
     InvalidParameters,
@@ -44,7 +48,7 @@ from sheepdog.model import trash
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.reshaping import Intent
-from sheepdog.model.schedule import is_pattern
+from sheepdog.model.schedule import is_selector
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
     CACHE,
@@ -74,6 +78,7 @@ AT_ONCE = 256
 WHOLE_CLUSTER = "this concerns the whole cluster, and the caller is restricted to some volumes"
 _LOOKING = ("describe", "list", "changes", "defaults", "wait", "tenants")  # their handlers apply the scope
 _MAKING = ("create", "clone", "take", "resize")  # theirs apply the terms and the quota too
+_RELEASING = ("delete", "purge", "detach", "unrestrict", "cancel-flatten", "quota")  # no share stands in their way
 
 
 class _NotTheirs(Exception):
@@ -90,6 +95,8 @@ class Tenants:
     _listing: Listing
     _holdings: Holdings
     _terms: Terms
+    _shares: Shares
+    _inheritance: Inheritance
     _features: Features
     _clock: Clock
 
@@ -103,11 +110,11 @@ class Tenants:
             "jobs": self._jobs,
         }
         self._changes: dict[str, Rule] = {
-            **dict.fromkeys((*_MAKING, "quota"), _unchanged),
+            **dict.fromkeys((*_MAKING, "quota", "share"), _unchanged),
             "delete": self._delete,
             "rollback": self._roll_back,
             "rename": self._rename,
-            "flatten": self._on_a_volume,
+            "flatten": self._flatten,
             "cancel-flatten": self._on_a_volume,
             "if": self._change_settings,
             "set": self._set_schedules,
@@ -118,6 +125,8 @@ class Tenants:
             "purge": self._purge,
         }
         self._commands.add(commands.Quota, self._quota)
+        self._commands.add(commands.Share, self._shares.share)
+        self._commands.add(commands.Own, self._inheritance.own)
         self._commands.add(commands.Tenants, self._supported)
 
     async def serve(self, command: Command, handler: Handler) -> Fields:
@@ -148,16 +157,31 @@ class Tenants:
             command.scope = token.scope.pack()
         scope = Scope.unpack(command.scope)
         if not scope.restricted:
-            if isinstance(command, commands.Set):
-                await self._check_new_tokens(command, token)
-            return await handler(command)
+            return await self._serve_operator(command, handler, token)
         if command.do in self._queries:
             return await self._queries[command.do](scope, command, handler)
         if command.do not in self._changes:
             raise NotPermitted(WHOLE_CLUSTER)
         await self._settings.complete()
         await self._holdings.adopt(scope)
-        return await self._changes[command.do](scope, command, handler)
+        rule = self._changes[command.do]
+        if command.do in _RELEASING:
+            return await rule(scope, command, handler)
+        async with self._shares.charging(token or self._shares.token_of(scope)):
+            return await rule(scope, command, handler)
+
+    async def _serve_operator(self, command: Command, handler: Handler, token: Token | None) -> Fields:
+        if isinstance(command, commands.Set):
+            await self._check_new_tokens(command, token)
+        elif isinstance(command, commands.Making):
+            with reserve.admitting(reserve.ordinary):
+                return await handler(command)
+        elif isinstance(command, commands.Delete) and not (command.tag or command.id):
+            name, scopes = command.name, (one.scope for one in self._terms.tokens(expired=True))
+            if any(scope.restricted and self._listing.contains(scope, name) for scope in scopes):
+                with guarded(lambda lock: self._inheritance.before_deletion(name)):
+                    return await handler(command)
+        return await handler(command)
 
     async def _check_new_tokens(self, command: commands.Set, caller: Token | None) -> None:
         tokens = [one for one in command.changes if isinstance(one, list) and one[:1] == [TOKEN]]
@@ -167,6 +191,8 @@ class Tenants:
                 raise NotPermitted("a token that expires cannot create one that is valid for longer")
             if new is not None and has_terms(new):
                 await self._features.require(Feature.TENANTS)
+            if new is not None and new.share:
+                await self._features.require(Feature.SHARES)
 
     # ---- commands of their own
 
@@ -218,20 +244,27 @@ class Tenants:
     async def _working(self, lock: ClusterLock, scope: Scope, name: bytes) -> int:
         """The vid of a working volume in the scope."""
         found = await self._vdis.lookup(lock, name)  # first, because it finishes an interrupted rename
-        self._terms.check_visible(scope, name)
+        self._terms.check_visible(scope, name, found.header)
         if found.outcome is not LookupOutcome.FOUND:
             raise VdiNotFound(f"there is no volume {decode_name(name)}")
         return found.vid
 
     def _visible(self, scope: Scope, name: bytes) -> Callable[[ClusterLock], Awaitable[None]]:
         async def guard(lock: ClusterLock) -> None:
-            await self._vdis.lookup(lock, name)
-            self._terms.check_visible(scope, name)
+            self._terms.check_visible(scope, name, (await self._vdis.lookup(lock, name)).header)
 
         return guard
 
     async def _on_a_volume(self, scope: Scope, command: commands.OfVolume, handler: Handler) -> Fields:
         with guarded(self._visible(scope, command.name)):
+            return await handler(command)
+
+    async def _flatten(self, scope: Scope, command: commands.Flatten, handler: Handler) -> Fields:
+        async def guard(lock: ClusterLock) -> None:
+            await self._visible(scope, command.name)(lock)
+            await self._shares.admit(jobs=command.name not in self._settings.of(FLATTENING))
+
+        with guarded(guard):
             return await handler(command)
 
     async def _attachment(
@@ -243,25 +276,22 @@ class Tenants:
     ) -> Fields:
         return await self._on_a_volume(scope, command, lambda same: change(same, self._terms.attachments))
 
-    async def _snapshots_of(self, name: bytes) -> list[InodeHeader]:
-        members = await self._listing.members(Scope(names=frozenset([decode_name(name)])))
-        return [vdi.header for vdi in await self._listing.read([known.vid for known in members if known.snapshot])]
-
     async def _delete(self, scope: Scope, command: commands.Delete, handler: Handler) -> Fields:
         which = which_of(command)
         left: list[InodeHeader] = []
 
         async def guard(lock: ClusterLock) -> None:
             found = await self._vdis.lookup(lock, *which)
-            self._terms.check_visible(scope, which.name)
+            self._terms.check_visible(scope, which.name, found.header)
             if self._vdis.state.vdis.readonly(to_delete(found)):
                 if not self._holdings.is_tenants(found.found()[1]):
                     raise NotPermitted("the operator has taken this snapshot; it does not count against the quota")
                 return
-            left[:] = await self._snapshots_of(which.name)
+            left[:] = await self._listing.snapshots_of(which.name)
             if scope.labels and any(not one.create_time or self._holdings.is_tenants(one) for one in left):
                 # They have no labels of their own, and would leave scope and quota.
                 raise VdiLocked("the volume has snapshots; delete them first")
+            await self._inheritance.before_deletion(which.name)
 
         with guarded(guard):
             answer = await handler(command)
@@ -283,7 +313,9 @@ class Tenants:
             found = [(await self._vdis.lookup(lock, *one)).found() for one in (Which(which.name), which)]
             luks = await self._listing.encryption([ListedVdi(*one) for one in found])
             size, new_size = (visible_bytes(header, luks.get(vid)) for vid, header in found)
-            await self._holdings.grow(scope, self._terms.identity_of(which.name).decode(), size, new_size)
+            records = await self._shares.admit(ids=1)
+            records += await self._holdings.growth(scope, self._terms.identity_of(which.name).decode(), size, new_size)
+            await self._settings.change_in_batches(records + self._inheritance.before_rollback(found[1][1]))
 
         with guarded(guard):
             return await handler(command)
@@ -295,6 +327,9 @@ class Tenants:
             await self._working(lock, scope, name)
             its = self._terms.labels_of(name)
             self._terms.check_place(scope, new, its, (decode_name(name), its))
+            if new != name and not self._vdis.state.vdis.has_name(new):  # else the handler answers
+                self._terms.check_new_name(scope, new)
+                await self._settings.change_in_batches(self._terms.surplus_names(name))
 
         with guarded(guard):
             return await handler(command)
@@ -322,13 +357,13 @@ class Tenants:
         async with self._vdis.sequencer.exclusive() as lock:
             stored = []
             for change in changes:
-                if change.text is not None and not _is_wide(change.name):
+                if change.text is not None and not is_selector(change.name):
                     await self._working(lock, scope, change.name)
                 stored.append(self._terms.schedule(scope, change, by_token=command.bearer is not None))
                 await checkpoint()
-            if wide := {one.name for one in stored if one.text is not None and _is_wide(one.name)}:
+            if wide := {one.name for one in stored if one.text is not None and is_selector(one.name)}:
                 for count, name in enumerate(list(self._settings.of(SCHEDULE)), 1):
-                    if _is_wide(name) and self._terms.owns_schedule(scope, name):
+                    if is_selector(name) and self._terms.owns_schedule(scope, name):
                         wide.add(name)
                     if not count % AT_ONCE:
                         await checkpoint()
@@ -353,7 +388,8 @@ class Tenants:
                 return
             name, its = command.name or encode_name(entry.name), self._holdings.labels_of(entry)
             self._terms.check_place(scope, name, its, (entry.name, its))
-            if scope.labels and (snapshots := await self._snapshots_of(name)):
+            self._terms.check_new_name(scope, name, had=name == encode_name(entry.name))
+            if scope.labels and (snapshots := await self._listing.snapshots_of(name)):
                 # The labels bring them into the scope, so they must be the volume's own.
                 header = await self._vdis.header(entry.vid)
                 older = all(
@@ -361,9 +397,11 @@ class Tenants:
                 )
                 if not (older and name == encode_name(entry.name)):
                     raise VdiExists("snapshots of that name exist; restore the volume under a new name")
+            await self._settings.change_in_batches(await self._shares.admit(ids=1))
 
         try:
-            with guarded(guard):
+            # The rows that come back have counted in the trash, so the share of settings does not apply.
+            with guarded(guard), reserve.admitting(reserve.ordinary):
                 return await handler(command)
         except _NotTheirs:
             raise VdiNotFound(f"the trash has no volume with the id {command.identity[:64]}") from None
@@ -381,8 +419,3 @@ class Tenants:
 
 async def _unchanged(scope: Scope, command: Command, handler: Handler) -> Fields:
     return await handler(command)
-
-
-def _is_wide(name: bytes) -> bool:
-    """Whether the name of a schedule can mean several volumes."""
-    return name.startswith(b"--label ") or is_pattern(decode_name(name))

@@ -6,17 +6,19 @@ cluster-wide lock decides on the present state.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.listing import Listing, is_hidden
 from sheepdog.errors import InvalidParameters, VdiExists, VdiNotFound
 from sheepdog.management.errors import Changed, NotPermitted
-from sheepdog.model import labels
+from sheepdog.model import labels, names
 from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.disk_classes import ANY, class_name
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.rates import Rate, imposed_rate, pack_tenants_rate, unpack_rate
@@ -24,6 +26,7 @@ from sheepdog.model.schedule import Schedule, is_pattern, labelled_name, unpack_
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
     CACHE,
+    FORMER,
     IDENTITY,
     INCOMPLETE,
     LABELS,
@@ -34,15 +37,18 @@ from sheepdog.model.settings import (
     TENANT_HOSTS,
     TENANT_LABELS,
     TOKEN,
+    TRASHED,
     WRITE_BACK,
     Change,
 )
 from sheepdog.model.sizes import format_size
 from sheepdog.model.tokens import Token, unpack_token
+from sheepdog.model.trash import Trashed
 from sheepdog.toolkit.volume_info import decode_name
 
 OBJECT_SHIFT_MAX = 24  # larger objects raise the memory that every node must allow for a request
 CEILING_BURST_S = 1.0
+FORMER_NAMES_MAX = 16  # of one volume
 WIDE_SCHEDULES_MAX = 64  # of one scope, by pattern or by labels
 
 
@@ -55,12 +61,12 @@ class Terms:
         self._listing = listing
         self._clock = clock
 
-    def tokens(self) -> Iterator[Token]:
-        """The valid tokens that may change something."""
+    def tokens(self, *, expired: bool = False) -> Iterator[Token]:
+        """The valid tokens that may change something; with ``expired`` also those that were, and are not revoked."""
         now = self._clock.time()
         for name, setting in self._settings.of(TOKEN).items():
             token = unpack_token(decode_name(name), setting.text)
-            if token is not None and token.role == "administrator" and not token.is_expired(now):
+            if token is not None and token.role == "administrator" and (expired or not token.is_expired(now)):
                 yield token
 
     def labels_of(self, name: bytes) -> dict[str, str]:
@@ -76,9 +82,10 @@ class Terms:
 
     # ---- names
 
-    def check_visible(self, scope: Scope, name: bytes) -> None:
+    def check_visible(self, scope: Scope, name: bytes, header: InodeHeader | None = None) -> None:
         """:raises VdiNotFound: the name is not that of a volume in the scope."""
-        if not self._listing.contains(scope, name):
+        hidden = header is not None and is_hidden(scope, header.is_hypervolume, header.vdi_size)
+        if hidden or not self._listing.contains(scope, name):
             raise VdiNotFound(f"there is no volume {decode_name(name)}")
 
     def check_place(
@@ -93,14 +100,42 @@ class Terms:
             raise NotPermitted(f"the caller may use only names that begin with {scope.prefix!r}")
         if not labels.matches(its, scope.labels):
             raise NotPermitted(f"the caller's volumes must keep the labels {labels.shown(scope.labels)}")
-        for token in self.tokens():
+        for token in self.tokens(expired=True):
             if text.startswith(token.prefix) and labels.matches(its, token.labels):
                 other = token.scope
                 if not (scope.is_within(other) or other.is_within(scope) or (before and other.contains(*before))):
                     raise NotPermitted("that name or label belongs to another tenant; choose another one")
+
+    def check_new_name(self, scope: Scope, name: bytes, *, had: bool = False) -> None:
+        """A volume may take the name: it gets no client that means another volume, and blocks no work of others.
+
+        :param had: the volume comes out of the trash under its own name, which may be older than the rules for names.
+        """
+        text, table, contains = decode_name(name), self._state.vdis, self._listing.contains
+        if not had or name in names.OWN_NAMES:
+            names.check_tenant_name(text, scope.prefix)
+        shadows = (one for one in table.ambiguous if name in names.export_bases(one))
+        if any(table.has_name(other) and not contains(scope, other) for other in (*names.export_bases(name), *shadows)):
+            raise VdiExists(f"the name {text} and that of another volume would be confused in export names")
+        if name in self._settings.of(INCOMPLETE):  # an operator's restore or import is about to make it
+            raise VdiExists(f"another volume has the name {text}")
         present = self._settings.present_name(name)
-        if scope.labels and present != name and not self._listing.contains(scope, present):
+        if scope.labels and present != name and not contains(scope, present):
             raise VdiExists(f"another volume still answers to its former name {text}")  # its guests would come here
+        quoted = json.dumps(text)
+        for setting in self._settings.of(TRASHED).values() if scope.labels and not had else ():
+            entry = Trashed.unpack(setting.text) if quoted in (setting.text or "") else None
+            if entry is None or entry.name != text:
+                continue
+            if not scope.contains(text, labels.unpack(self._settings.trashed_text(entry.id, LABELS))):
+                raise VdiExists(f"another volume has the name {text} in the trash")
+
+    def surplus_names(self, name: bytes) -> list[Change]:
+        """Removes former names of a volume that is about to be renamed, so that it keeps ``FORMER_NAMES_MAX``.
+
+        A rename rewrites all of them, so their order is lost. The first in the alphabet go.
+        """
+        return [Change(FORMER, old, None) for old in self._settings.former_names(name)[: 1 - FORMER_NAMES_MAX]]
 
     # ---- new volumes
 
@@ -142,9 +177,13 @@ class Terms:
         if shift > (most := max(self._state.block_size_shift, OBJECT_SHIFT_MAX)):
             raise NotPermitted(f"the caller may use objects of at most {format_size(1 << most)}")
 
-    def first_limit(self, scope: Scope, parent: bytes | None) -> str | None:
-        """The limit of a new volume: the operator's limit of the volume that it is cloned from, or else the ceiling."""
-        imposed = Rate() if parent is None else imposed_rate(self._settings.text(LIMIT, parent))
+    def check_size(self, scope: Scope, hyper: bool, size_bytes: int) -> None:
+        """:raises NotPermitted: S3 and Swift would take the volume for one of theirs."""
+        if is_hidden(scope, hyper, size_bytes):
+            raise NotPermitted(f"the caller's hypervolumes must be smaller than {format_size(size_bytes)}")
+
+    def first_limit(self, scope: Scope, imposed: Rate) -> str | None:
+        """The limit of a new volume: the operator's limit of the data that it is cloned from, or else the ceiling."""
         rate = replace(imposed, iops=imposed.iops or scope.iops_max, bandwidth=imposed.bandwidth or scope.bandwidth_max)
         return pack_tenants_rate(rate, imposed)
 

@@ -5,12 +5,14 @@ cluster's order, so a read never has to ask. After an outage the settings are *c
 what they are. Until then a setting may be missing or outdated, which attachments cannot tolerate.
 
 The subjects in ``OF_VOLUMES`` belong to the volume that has the name: they follow a rename, and go when it is deleted.
+A schedule for a pattern or for labels belongs to no volume, even if a volume has the same name.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import anyio
@@ -21,6 +23,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata import reserve
 from sheepdog.daemon.metadata.changes import unpack_changes
 from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.daemon.metadata.ordered import OrderedSettings
@@ -30,18 +33,23 @@ from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLar
 from sheepdog.model.features import Feature, FeatureSet
 from sheepdog.model.modules import install_advice, module_of
 from sheepdog.model.node import NodeId
+from sheepdog.model.schedule import is_selector
 from sheepdog.model.settings import (
     CHANGE_BYTES_MAX,
     FORMER,
+    IDENTITY,
     NAME_BYTES_MAX,
     RENAMED,
     RENAMING,
+    RUN,
+    SCHEDULE,
+    TENANT_BYTES,
     TEXT_BYTES_MAX,
     TOTAL_BYTES_MAX,
     Change,
     batches,
 )
-from sheepdog.toolkit.settings_view import Edit, Setting, size_of
+from sheepdog.toolkit.settings_view import Edit, Setting, Written, size_of
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
@@ -82,7 +90,10 @@ class Settings(MetadataKeeper):
         """:param modules: the names of the modules that this node has."""
         self._state = state
         self._sequencer = membership.sequencer
+        self._members = membership.members
         self._barrier = barrier
+        self.bytes_max = TOTAL_BYTES_MAX
+        """The room for all settings, without the reserve."""
         self._spawn = spawn
         self._view = state.settings
         self.recorded: list[Recorded] = []
@@ -108,7 +119,25 @@ class Settings(MetadataKeeper):
     def _keeper(self) -> OrderedSettings | MergedSettings:
         return self._ordered if self.is_ordered else self._merged
 
+    @property
+    def _all_know_shares(self) -> bool:
+        """Whether every member applies changes by the rules of release 1.4. All members decide this alike."""
+        return all(Feature.SHARES in member.greeting.knows for member in self._members())
+
     # ---- reads
+
+    @property
+    def size_bytes(self) -> int:
+        """How much of ``bytes_max`` is used."""
+        return self._view.size_bytes
+
+    @property
+    def written(self) -> Written:
+        return self._view.written
+
+    def is_tenants_volume(self, name: bytes) -> bool:
+        """Whether a tenant has created the volume of that name."""
+        return (self.text(TENANT_BYTES, (self.text(IDENTITY, name) or "").encode()) or "").startswith("0 ")
 
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """``changed(name)`` is called when the setting of that name changes, ``changed(None)`` when all may have."""
@@ -179,8 +208,9 @@ class Settings(MetadataKeeper):
             if len(change.name) > NAME_BYTES_MAX or length > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
         await self.complete()  # else a file that is merged later could have higher versions
+        part = await reserve.reserve_for(changes, self._view)
         try:
-            await self._sequencer.submit(SET, ctime=self._state.ctime, changes=[list(change) for change in changes])
+            await self._sequencer.submit(SET, ctime=self._state.ctime, changes=list(map(list, changes)), reserve=part)
         except PayloadTooLarge:
             raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
         if not self.is_ordered:
@@ -217,10 +247,22 @@ class Settings(MetadataKeeper):
                 )
             total += size_of(change.subject, change.name, change.text)
             total -= size_of(change.subject, change.name, now.text if now else None)
-        if total > max(TOTAL_BYTES_MAX, self._view.size_bytes):
-            raise InvalidParameters(f"the settings of the cluster are limited to {TOTAL_BYTES_MAX >> 20} MiB")
-        self._keeper.put([(change.subject, change.name, change.text) for change in changes])
+        if total > max(self.bytes_max, self._view.size_bytes):
+            part = min(messages.integer(fields, "reserve"), reserve.ALL) if self._all_know_shares else reserve.NONE
+            if total > self.bytes_max + self.bytes_max // 8 * part:
+                raise InvalidParameters(f"the settings of the cluster are limited to {self.bytes_max >> 20} MiB")
+        with self._keeping_selectors(*(change.name for change in changes if change.subject == IDENTITY)):
+            self._keeper.put([(change.subject, change.name, change.text) for change in changes])
         self._spawn(self.store)
+
+    @contextmanager
+    def _keeping_selectors(self, *names: bytes) -> Iterator[None]:
+        """The block moves the rows of volumes with these names. Schedules that only have the same name stay."""
+        keys = [(subject, name) for name in names if is_selector(name) for subject in (SCHEDULE, SCHEDULE + RUN)]
+        before = {key: self.text(*key) for key in keys} if keys and self._all_know_shares else {}
+        yield
+        if edits := [(*key, text) for key, text in before.items() if text != self.text(*key)]:
+            self._keeper.put(edits)
 
     def record(self) -> None:
         """The rows have the recorded state. The position advances in any case, so it stays equal on all members."""
@@ -234,7 +276,8 @@ class Settings(MetadataKeeper):
 
     def volume_gone(self, name: bytes) -> None:
         """Every member knows by now that there is no such volume."""
-        self._keeper.volume_gone(name, [(FORMER, old, None) for old in self._former_names(name)])
+        with self._keeping_selectors(name):
+            self._keeper.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
         self._spawn(self.store)
 
     def volume_made(self, name: bytes) -> None:
@@ -249,16 +292,20 @@ class Settings(MetadataKeeper):
         :param numbers: of the volume and its snapshots.
         """
         more: list[Edit] = [
-            *((FORMER, old, decode_name(target)) for old in [*self._former_names(name), name] if old != target),
+            *((FORMER, old, decode_name(target)) for old in [*self.former_names(name), name] if old != target),
             *((FORMER, target, None) for _ in range(target in self.of(FORMER))),
             (RENAMED, target, numbers),
             (RENAMED, name, None),
             (RENAMING, name, None),
         ]
-        self._keeper.volume_renamed(name, target, more)
+        if is_selector(name) and not is_selector(target) and self._all_know_shares:
+            more += [(subject, target, self.text(subject, target)) for subject in (SCHEDULE, SCHEDULE + RUN)]
+        with self._keeping_selectors(name, target):
+            self._keeper.volume_renamed(name, target, more)
         self._spawn(self.store)
 
-    def _former_names(self, name: bytes) -> list[bytes]:
+    def former_names(self, name: bytes) -> list[bytes]:
+        """The sorted names under which clients can still open the volume."""
         text = decode_name(name)
         return sorted(old for old, setting in self.of(FORMER).items() if setting.text == text)
 

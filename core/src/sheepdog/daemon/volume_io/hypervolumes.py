@@ -19,6 +19,7 @@ from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume, VolumeClient
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
+from sheepdog.model.names import is_object_store
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.results import Result
 
@@ -94,9 +95,9 @@ class GatewayHypervolumes:
         # read-only, because the lock of a volume is for one sheep alone, and this is for many
         opened = await self._volumes.open(name, read_only=True, user=user)
         device = opened.shared.device
-        if not device.header.is_hypervolume:
+        if not is_object_store(device.header.is_hypervolume, device.header.vdi_size):
             await opened.aclose()
-            raise InvalidParameters(f"volume {name} is not a hypervolume")
+            raise InvalidParameters(f"volume {name} is not a hypervolume of a front end")
         return OpenHypervolume(opened, device, self._io, self._waits)
 
 

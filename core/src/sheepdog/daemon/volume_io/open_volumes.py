@@ -31,6 +31,7 @@ from sheepdog.daemon.volume_io.object_io import ObjectIO
 from sheepdog.daemon.volume_io.object_requests import Delayed
 from sheepdog.daemon.volume_io.throttles import Throttle, Waiter
 from sheepdog.errors import InvalidParameters, NotAttached, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.model import http_users
 from sheepdog.model.attachments import client_host
 from sheepdog.model.nvme import is_nqn
 from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
@@ -131,6 +132,8 @@ class GatewayVolumes(VolumeListener):
         encoded = encode_name(name)
         if not encoded:
             raise VdiNotFound("a VDI needs a name")
+        if (name, user) == (http_users.VOLUME_NAME, http_users.READER) and self._control.is_tenants_volume(encoded):
+            raise VdiNotFound(f"the volume {name} is a tenant's, and not the list of users")
         encoded = self._control.present_name(encoded)
         vid = 0
         key: bytes | int = encoded

@@ -12,7 +12,15 @@ from typing import Annotated
 from typer import Option, Typer
 
 from sheepdog.api import RequestError, format_size, plural
-from sheepdog.client.backups import labels_text, record_backup, record_repository, repository_at, with_labels
+from sheepdog.client.backups import (
+    is_pattern,
+    labels_text,
+    record_backup,
+    record_repository,
+    repository_at,
+    saved_settings,
+    with_labels,
+)
 from sheepdog.client.states import VolumeState, VolumeStates
 from sheepdog.client.volume_state import is_temporary
 from sheepdog_backup import Details, Saved, Saving, Vault, forget
@@ -131,7 +139,9 @@ def _save(
     with states.job(f"backup of {_some(names)} to {vault.place.shown}") as job, Progress(0) as progress:
         details, failed = _details(states, names, listed, with_snapshots=with_snapshots)
         saving = Saving(vault, states, read_all=read_all, progress=progress.shared_with(job))
-        saved = saving.run(list(details), listed, states.settings(), details)
+        kept = {state.vid: state.tag for one in details.values() for state in one.snapshots}
+        snapshots = [state._replace(tag=kept[state.vid]) for state in listed if state.vid in kept]
+        saved = saving.run(list(details), listed, saved_settings(states, snapshots), details)
     saved.failed.update(failed)
     record_backup(states, [details[name].identity for name in saved.volumes], saved.time, vault.place.shown)
     return saved
@@ -142,10 +152,14 @@ def _details(
 ) -> tuple[dict[str, Details], dict[str, str]]:
     """What is saved with each volume; and the volumes for which that cannot be had, with the reason."""
     snapshots: dict[str, list[VolumeState]] = {name: [] for name in names}
+    tags = {(state.name, state.tag) for state in listed}
     for state in sorted(listed, key=lambda state: state.snap_id) if with_snapshots else ():
         if state.name in snapshots and state.snapshot and not is_temporary(state.tag):
             taken = not state.tag or any(state.tag == other.tag for other in snapshots[state.name])
-            snapshots[state.name].append(state._replace(tag=f"snapshot-{state.snap_id}") if taken else state)
+            tag = f"snapshot-{state.snap_id}" if taken else state.tag
+            while taken and (state.name, tag) in tags:
+                tag += "_"
+            snapshots[state.name].append(state._replace(tag=tag))
     identities = states.identities(state for state in listed if state.name in snapshots and not state.snapshot)
     attributes, failed = states.attributes(names)
     return {name: Details(identities.get(name, ""), attributes[name], snapshots[name]) for name in attributes}, failed
@@ -168,7 +182,9 @@ def _chosen(
     if not words and asked is None:
         found = dict.fromkeys([*working, *unread], False)
     for word in words:
-        names = [word] if word in working or word in unread else [name for name in working if fnmatchcase(name, word)]
+        # A volume that is called like a pattern does not hide the volumes that the pattern matches.
+        names = [word] * (word in working or word in unread)
+        names += [name for name in working if name != word and fnmatchcase(name, word)] if is_pattern(word) else []
         if not names:
             complain(f"There is no VDI {word}")
             code = EXIT_MISSING

@@ -181,6 +181,20 @@ groups:
         annotations:
           summary: Scheduled snapshots or commands are failing in {{ $labels.job }}
           description: '"dog vdi schedule list" says which, and why.'
+      - alert: SheepdogMetadataFull
+        expr: max by (job) (sheepdog_problems{about="metadata"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The settings or the volume ids of {{ $labels.job }} are more than 80 % used
+          description: '"dog cluster health" says which, and what to do.'
+      - alert: SheepdogNameCollision
+        expr: max by (job) (sheepdog_problems{about="collision"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The name of a tenant's volume in {{ $labels.job }} also means another volume
+          description: '"dog cluster health" names the volume. Rename it.'
       - alert: SheepdogClocks
         expr: max by (job) (sheepdog_problems{about="clock"}) > 0
         for: 1m

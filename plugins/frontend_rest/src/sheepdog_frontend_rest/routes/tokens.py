@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from fastapi import Request
 from pydantic import Field
 
-from sheepdog.client.management import NotPermitted, Page, Token
+from sheepdog.client.management import NotPermitted, Page, Share, Token
 from sheepdog_frontend_rest.access import Caller
 from sheepdog_frontend_rest.routes.common import (
     LIMIT,
@@ -45,6 +45,8 @@ class NewToken(Body):
     """Likewise; `any` stands for no class."""
     lifetime_s: Size | None = None
     """It expires after so many seconds."""
+    share: dict[Literal["volumes", "snapshots", "jobs", "ids", "rows", "bytes"], Number] = Field(default_factory=dict)
+    """Limits in place of the defaults of a tenant's share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,12 @@ async def whoami(request: Request) -> Rights:
 async def quota(request: Request, api: Api) -> Quota:
     """Returns the size of the caller's volumes, snapshots and trash, and its quota."""
     return Quota(await api.held_bytes(), request.state.caller.scope.quota_bytes)
+
+
+@routes("GET", "/share")
+async def get_share(api: Api) -> dict[str, Share]:
+    """Returns a tenant's use and limit of `volumes`, `snapshots`, `jobs`, `ids`, `rows` and `bytes`."""
+    return await api.get_share()
 
 
 @routes("GET", "/tokens")

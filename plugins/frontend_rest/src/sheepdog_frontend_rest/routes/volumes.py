@@ -116,7 +116,7 @@ async def list_volumes(
 @routes("POST", "/volumes", 201)
 async def create_volume(api: Api, new: NewVolume) -> Volume:
     """Creates an empty volume. If a volume of that name is as requested, returns that one."""
-    passphrase = None if new.passphrase is None else new.passphrase.get_secret_value().encode()
+    passphrase = None if new.passphrase is None else new.passphrase.get_secret_value()
     async with nullcontext() if passphrase is None else _deriving_keys():
         return await api.create_volume(passphrase=passphrase, **new.model_dump(exclude={"passphrase"}))
 

@@ -1,0 +1,111 @@
+"""What the oldest member adds to its health report about shares and names (``model.tenant_health``)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.shares import FRESH_S, Count, Shares
+from sheepdog.daemon.management.terms import Terms
+from sheepdog.model import names
+from sheepdog.model.health_details import Detail
+from sheepdog.model.schedule import is_selector
+from sheepdog.model.settings import SCHEDULE
+from sheepdog.model.shares import IDS, is_nearly_used
+from sheepdog.model.tokens import Token
+
+PATIENCE_S = 0.5  # then a report has the findings of the look before
+REST = 10  # times as long as a look took
+FINDINGS_MAX = 10  # of each kind
+
+
+@dataclass(eq=False, repr=False)
+class TenantFacts:
+    """Looks in the background, and only after a change, so that a health report stays quick with many tenants."""
+
+    _vdis: Vdis
+    _listing: Listing
+    _terms: Terms
+    _shares: Shares
+    _clock: Clock
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
+        self._settings = self._vdis.settings
+        self._counts: dict[str, Count] = {}  # by the key of the scope
+        self._found: Fields = {}
+        self._looking: anyio.Event | None = None
+        self._stamp: object = None
+        self._rest_until = 0.0
+
+    async def facts(self, details: Detail) -> Fields:
+        state, settings = self._vdis.state, self._settings
+        if not (state.serving and state.settings_complete and self._vdis.membership.oldest):
+            return {}
+        stamp = settings.written, settings.size_bytes, state.vdis.edition, len(state.vdis.ambiguous)
+        if self._looking is None and stamp != self._stamp and self._clock.monotonic() >= self._rest_until:
+            self._looking, self._stamp = anyio.Event(), stamp
+            self._spawn(self._look, self._looking)
+        if self._looking is not None:
+            with anyio.move_on_after(PATIENCE_S):
+                await self._looking.wait()
+        return {
+            "tenants": {"settings": [settings.size_bytes, settings.bytes_max], "ids": len(state.vdis), **self._found}
+        }
+
+    async def _look(self, done: anyio.Event) -> None:
+        began = self._clock.monotonic()
+        try:
+            tokens = [token for token in self._terms.tokens() if token.scope.restricted]
+            self._counts = {
+                one.scope.key: self._counts[one.scope.key] for one in tokens if one.scope.key in self._counts
+            }
+            used = [finding for token in tokens for finding in await self._nearly_used(token)]
+            collisions = sorted([one async for one in self._collisions(tokens)], key=lambda one: not one[2])
+            self._found = {"shares": used[:FINDINGS_MAX], "collisions": collisions[:FINDINGS_MAX]}
+        finally:
+            self._rest_until = (now := self._clock.monotonic()) + REST * (now - began)
+            self._looking = None
+            done.set()
+
+    async def _nearly_used(self, token: Token) -> list[tuple[str, str, int, int]]:
+        scope, limits = token.scope, self._shares.limits(token)
+        last = self._counts.get(scope.key)
+        held = (
+            None
+            if last is None or self._clock.monotonic() > last.time_s + FRESH_S
+            else last.bound(self._settings.written)
+        )
+        if held is None or any(is_nearly_used(count, limits[key]) for key, count in held.items()):
+            self._counts[scope.key] = last = await self._shares.count(scope)
+            held = dict(last.held)
+        held[IDS] = self._shares.ids(scope)
+        return [
+            (token.name, key, count, limits[key]) for key, count in held.items() if is_nearly_used(count, limits[key])
+        ]
+
+    async def _collisions(self, tokens: list[Token]) -> AsyncIterator[tuple[str, str, bool]]:
+        """Each volume whose name means something else too, that meaning, and whether a tenant gains by it."""
+        table, contains = self._vdis.state.vdis, self._listing.contains
+        for name in sorted(table.ambiguous):
+            for base in filter(table.has_name, names.export_bases(name)):
+                foreign = any(contains(one.scope, name) and not contains(one.scope, base) for one in tokens)
+                yield _shown(name), f"an export name of {_shown(base)}, whose clients get the wrong volume", foreign
+            if is_selector(name) and name in self._settings.of(SCHEDULE):
+                yield _shown(name), "that of a schedule for several volumes", False
+            if name in names.OWN_NAMES and self._settings.is_tenants_volume(name):
+                yield _shown(name), "one that S3 and Swift need, and a tenant has made it", name == names.HTTP_USERS
+            await checkpoint()
+
+
+def _shown(name: bytes) -> str:
+    text = name.decode(errors="backslashreplace")
+    return text if text.isprintable() else repr(text)
