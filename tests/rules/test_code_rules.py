@@ -371,6 +371,17 @@ def distributions():
         yield path, tomllib.loads((path / "pyproject.toml").read_text())["project"]
 
 
+def test_nothing_asks_for_a_distribution():
+    """The README's installation has one distribution, so code cannot look up those of the parts by their names."""
+    parts = [project["name"] for _, project in distributions() if project["name"] != "sheepdog-core"]
+    lookup = re.compile(
+        rf"\b(?:version|distribution|metadata|requires|files)\(\s*f?[\"'](?:{'|'.join(parts)}|sheepdog-{{)"
+    )
+    sources = [path for path in files(".py") if "src" in path.parts and "integrations" not in path.parts]
+
+    assert [str(path) for path in sources if lookup.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_one_version():
     """All distributions carry one version and want each other in exactly that version."""
     versions = {project["version"] for _, project in distributions()}

@@ -60,7 +60,9 @@ def sheepdog_frontend(options: str) -> FrontEnd:
     try:
         import sheepdog_frontend_metrics.exporting  # noqa: F401  now, and not while the event loop runs
     except ModuleNotFoundError as error:
-        raise ConfigError(f"traces need {error.name}; try: pip install 'sheepdog-frontend-metrics[traces]'") from error
+        # Not the name of an extra, which depends on how Sheepdog was installed.
+        libraries = "opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
+        raise ConfigError(f"traces need {error.name}; try: pip install {libraries}") from error
     return TracesFrontEnd(wanted)
 
 

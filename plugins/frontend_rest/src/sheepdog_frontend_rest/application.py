@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import is_dataclass
 from http import HTTPStatus
-from importlib.metadata import version
 
 from fastapi import Depends, FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
@@ -13,6 +12,7 @@ from pydantic import ConfigDict, with_config
 from starlette.exceptions import HTTPException
 from starlette.routing import Route
 
+import sheepdog
 import sheepdog.client.management as management
 from sheepdog.api import SheepdogError
 from sheepdog_frontend_rest.access import DOCUMENT_PATH
@@ -44,7 +44,7 @@ def build() -> FastAPI:
             with_config(ConfigDict(use_attribute_docstrings=True))(record)  # describes its fields in the document
     application = FastAPI(
         title="Sheepdog",
-        version=version("sheepdog-frontend-rest"),
+        version=sheepdog.__version__,
         description=_DESCRIPTION,
         openapi_url=DOCUMENT_PATH,
         docs_url=None,  # these pages load scripts from other sites
