@@ -201,7 +201,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
-API_VERSION = (1, 3)
+API_VERSION = (1, 4)
 """(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.

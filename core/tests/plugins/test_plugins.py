@@ -147,8 +147,8 @@ def test_broken_says_why(install, host, source, message):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (2, 0)", "written for plugin API 2.0, this is 1.3"),
-        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (1, 4)", "written for plugin API 1.4, this is 1.3"),
+        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (2, 0)", "written for plugin API 2.0, this is 1.4"),
+        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (1, 5)", "written for plugin API 1.5, this is 1.4"),
         ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (0, 9)", "written for plugin API 0.9"),
         ("SHEEPDOG_API = (1, 0)", "", "does not state SHEEPDOG_API"),
         ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = '1.0'", "does not state SHEEPDOG_API"),

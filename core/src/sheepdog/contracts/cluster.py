@@ -188,6 +188,24 @@ class ClusterDriver(ABC):
         It returns at once if the node has no vote, or cannot give it.
         """
 
+    def suggest_hosts(self, hosts: Sequence[str]) -> None:
+        """Names the IP addresses of hosts that have been members, before the first ``join`` (since API 1.4).
+
+        A driver with built-in servers looks for the cluster there if none of the servers that it knows answers.
+        """
+
+    def readdress(self, host: str, moves: Mapping[str, str]) -> Sequence[str]:
+        """Adapts what the driver has stored to new addresses of hosts, while the node is stopped (since API 1.4).
+
+        Repeating the call changes nothing. It blocks.
+
+        :param host: the IP address that the node is configured with.
+        :param moves: the new IP address for each old one.
+        :return: the built-in servers that vote, at their new addresses; none if the driver has no such servers.
+        :raises ConfigError: the driver's files cannot be changed.
+        """
+        return ()
+
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:
         """Joins the cluster and yields the session. The node leaves cleanly when the context ends.

@@ -38,6 +38,7 @@ from sheepdog_cluster_raft.followed import read_followed, write_followed
 from sheepdog_cluster_raft.journal import stored_voters
 from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, epoch_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions, checked_address
+from sheepdog_cluster_raft.readdressing import readdress
 from sheepdog_cluster_raft.replacing import replace_voter
 from sheepdog_cluster_raft.restoring import begin_alone
 from sheepdog_cluster_raft.server import Server
@@ -66,9 +67,10 @@ class RaftDriver(ServiceDriver):
         self.detection_s = detection_s(options.timeout_s)
         self._known: list[str] = []  # the voters of the last session; who is in the list may be gone since
         self._restored: list[str] = []  # the only voter, from the operator's command until the next join
+        self._suggested: Sequence[str] = ()  # where former members would answer
 
     def session(self, me: Node) -> RaftSession:
-        return RaftSession(self.options, me, self.ended, self._known, self._restored)
+        return RaftSession(self.options, me, self.ended, self._known, self._restored, self._suggested)
 
     def rotate_secret(self, step: str, secret: str) -> None:
         self.options.keys.rotate(step, secret)
@@ -89,6 +91,13 @@ class RaftDriver(ServiceDriver):
     async def restore_quorum(self, me: Node, server: str) -> None:
         self._restored[:] = [checked_address(server)]
 
+    def suggest_hosts(self, hosts: Sequence[str]) -> None:
+        port = self.options.peers[0].rpartition(":")[2]
+        self._suggested = [f"{host}:{port}" for host in hosts]
+
+    def readdress(self, host: str, moves: Mapping[str, str]) -> Sequence[str]:
+        return readdress(self.options, host, moves)
+
 
 def detection_s(timeout_s: float) -> float:
     return 1.5 * timeout_s + 1.0
@@ -100,16 +109,24 @@ class RaftSession(ServiceSession):
     disconnect_limit_s = 10.0  # what was started must be stopped: the next session wants the same port and directory
 
     def __init__(
-        self, options: RaftOptions, me: Node, ended: set[bytes], known: list[str], restored: list[str]
+        self,
+        options: RaftOptions,
+        me: Node,
+        ended: set[bytes],
+        known: list[str],
+        restored: list[str],
+        suggested: Sequence[str] = (),
     ) -> None:
         """
         :param known: voters of an earlier session, which may be asked; those of this one take their place.
         :param restored: the server of ``restore_quorum``, if there is one; a successful join empties the list.
+        :param suggested: further addresses to ask if no voter answers.
         """
         super().__init__(me, f"raft {options.text}", options.timeout_s, ended)
         self._given = self._options = options
         self._known = known
         self._restored = restored
+        self._suggested = suggested
         self._server: Server | None = None
         self._position: int | None = None  # of the last entry seen; none before our join
         self._backlog: deque[Applied] = deque()
@@ -186,6 +203,8 @@ class RaftSession(ServiceSession):
             logged = stored.addresses if stored is not None else ()
             known = dict.fromkeys([*logged, *options.peers, *self._known, *followed, *self._restored])
             answers = await ask_voters(known, options)
+            if not answers:  # not always, because a round lasts for seconds if one of those hosts is gone
+                answers = await ask_voters([one for one in self._suggested if one not in known], options)
             if self._restored == [options.answers_at] and not any(answer.leader for answer in answers):
                 stored = await self._begin_alone(options, [stored, *(answer.voters for answer in answers)])
             agreed = await anyio.to_thread.run_sync(placed_among, options, stored, answers)

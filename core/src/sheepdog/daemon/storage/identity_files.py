@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import HostRecord, Seen
 from sheepdog.errors import ConfigError
+from sheepdog.model.hosts import host_of
 from sheepdog.toolkit.state_files import read_state_file
 
 IDENTITY_FILE = "identity"
@@ -45,11 +46,21 @@ class DiskRecord:
 
 @dataclass(frozen=True, slots=True)
 class HostFile:
-    """The base directory of a sheep, its address, and the addresses of some other members, separated by blanks."""
+    """The base directory of a sheep, its address, and the addresses of other members, separated by blanks.
+
+    :param peers: a few, which it tells why it does not start.
+    :param seen: many, among which its cluster driver can look for the cluster.
+    """
 
     base: str = ""
     address: str = ""
     peers: str = ""
+    seen: str = ""
+
+    @property
+    def hosts(self) -> list[str]:
+        """The IP addresses of all those members."""
+        return sorted({host_of(address) for address in f"{self.peers} {self.seen}".split()})
 
 
 def pack_identity(host: HostRecord, disks: Mapping[str, DiskRecord]) -> bytes:

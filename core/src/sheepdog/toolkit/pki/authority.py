@@ -13,7 +13,7 @@ import hashlib
 import ipaddress
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -131,12 +131,13 @@ class Authority:
         builder = builder.add_extension(issuer, critical=False)
         return _key_pem(key) + _pem(builder.sign(self._key, hashes.SHA256())) + self.certificate
 
-    def renew(self, path: str, days: int | None = None) -> None:
+    def renew(self, path: str, days: int | None = None, *, moves: Mapping[str, str] | None = None) -> None:
         """The file has a new key and certificate for the same role, name, volumes and hosts, in one step.
 
         Other authorities in the file stay unless this one has replaced them: during a rotation both are trusted.
 
         :param days: as long as before by default.
+        :param moves: new IP addresses for old ones among the hosts.
         :raises ConfigError: there is no certificate of a cluster in it, or it cannot be written.
         """
         text = read_named(path, "the certificate")
@@ -153,6 +154,7 @@ class Authority:
         if former is None or names is None or identity is None:
             raise ConfigError(f"there is no certificate of a cluster in {path}")
         hosts = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
+        hosts = [(moves or {}).get(host, host) for host in hosts]
         before = former.not_valid_after_utc - former.not_valid_before_utc - EARLIER
         made = self.issue(identity, days or max(1, round(before / datetime.timedelta(days=1))), hosts)
         others = [one for one in stored[1:] if _common_names(one)[0] not in (self.name, *self.replaced)]

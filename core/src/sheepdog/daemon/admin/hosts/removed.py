@@ -1,7 +1,8 @@
 """Keeps removed nodes out of the cluster.
 
 A removed node that is running stops. The cluster refuses its directory from then on, unless the operator accepts it,
-because it may hold data that the cluster has lost meanwhile. A node with an empty directory may take the address.
+because it may hold data that the cluster has lost meanwhile. A node with an empty directory may take the address,
+and so may a member that changes its own.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ class RemovedHosts:
         if (
             member.node.id.text.encode() not in self._settings.of(REMOVED)
             or report.accepted
+            or (report.former and report.former.encode() not in self._settings.of(REMOVED))
             or not member.greeting.ctime
         ):
             return None
