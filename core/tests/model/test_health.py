@@ -8,7 +8,18 @@ from typing import Any
 import pytest
 
 from sheepdog.client.absence import AbsentVdi
-from sheepdog.model.health import BROKEN, DEGRADED, HEALTHY, Facts, Member, judge, worth_asking
+from sheepdog.model.health import (
+    BROKEN,
+    DEGRADED,
+    HEALTHY,
+    Facts,
+    Member,
+    down_nodes,
+    judge,
+    outline,
+    with_awaited,
+    worth_asking,
+)
 
 GiB = 1 << 30
 WHOLE = {"active": False, "unfinished": False, "disabled": False, "finished": 0, "total": 0, "object_bytes": 4 << 20}
@@ -64,6 +75,7 @@ def test_nothing_is_wrong() -> None:
         ),
         (Facts([member(store_damage=[DAMAGE], store_lacks=[b"vm"])]), DEGRADED, "damaged", "has all data of vm"),
         (Facts([member(copy_on_write={"/d": "zfs"})]), HEALTHY, "filesystem", "the file system of /d on a:7000 is zfs"),
+        (Facts([member(volatile={"/d": "tmpfs"})]), HEALTHY, "filesystem", "is tmpfs, which is in memory"),
         (Facts([member(), Member("b:7000", None)]), DEGRADED, "silent", "b:7000 does not answer"),
         (Facts([member(), Member("b:7000", {})]), HEALTHY, "unknown", "b:7000 runs a release"),
         (Facts([member(), Member("b:7000", None, why="it ran out")]), DEGRADED, "silent", "not answer: it ran out"),
@@ -140,6 +152,69 @@ def test_force_is_the_last_resort() -> None:
     assert worth_asking([joining, member("c:7000")]) == []
     for members in ([joining], [joining, member("b:7000")]):
         assert not any("force" in problem.advice for problem in judge(Facts(members)))
+
+
+def outsider(name: str, **health: Any) -> Member:
+    """A node of three that has no session."""
+    others = [node for node in ("a:7000", "b:7000", "c:7000") if node != name]
+    return member(name, **{"status": "WAIT", "admitted": False, "awaited": others, "driver_name": "raft", **health})
+
+
+@pytest.mark.parametrize(
+    ("members", "text", "advice"),
+    [
+        ([outsider("a:7000")], "no quorum: b:7000, c:7000 are down", "docs/runbooks.md#recover-from-a-lost-quorum"),
+        (
+            with_awaited([outsider("a:7000")], [outsider("b:7000"), Member("c:7000", None)]),
+            "no quorum: c:7000 is down", "dog cluster restore-quorum",
+        ),
+        ([outsider(f"{host}:7000") for host in "abc"], "the cluster has no quorum", "all nodes run"),
+        ([outsider("a:7000", driver_name="etcd")], "the cluster driver has no quorum", "the coordination service"),
+        (
+            [member(serving=False, driver={"state": "no quorum"}, driver_name="raft"), Member("b:7000", None)],
+            "no quorum: b:7000 is down", "start the hosts that are down",
+        ),
+    ],
+)  # fmt: skip
+def test_no_quorum(members: list, text: str, advice: str) -> None:
+    """It is one finding, which names only the nodes that are down."""
+    (finding,) = outline(judge(Facts(members)))
+
+    assert finding.severity == BROKEN and text in finding.text and advice in finding.advice
+    assert "a:7000" not in finding.text and "a:7000" not in down_nodes(members)
+
+
+@pytest.mark.parametrize("health", [{"was_member": True}, {"admitted": False}, {"admitted": False, "was_member": True}])
+def test_no_format_for_a_node_that_lacks_its_cluster(health: dict) -> None:
+    """An empty directory does not show that there is no cluster."""
+    (problem,) = judge(Facts([member(status="WAIT", epoch=0, **health)]))
+
+    assert problem.severity == BROKEN and "format" not in problem.text + problem.advice
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_one_host_is_one_finding(waits: bool) -> None:
+    """People get one remedy, and unrelated problems stay apart. Programs still get each keyword."""
+    members = [raft("a"), raft("b")]
+    members[0].health["recovery"] = recovery(active=True, awaited={"c:7000": 500.0} if waits else {})
+    members[1].health["failing"] = {"nightly": "no space"}
+    problems = judge(Facts(members, [("c:7000", 1)], 2, Counter({3: 1})))
+
+    host, schedule = outline(problems)
+
+    assert {"copies", "voter", "absent" if waits else "gone"} <= {problem.about for problem in problems}
+    assert host.severity == DEGRADED and host.text.startswith("c:7000") and "remove --lost c:7000" in host.advice
+    assert len(host.consequences) == len(problems) - 2 and "nightly" in schedule.text
+
+
+def test_hosts_that_share_a_default_zone() -> None:
+    """Health names them, but not hosts to which the operator has given one zone."""
+    hosts = ["[fd00:1::2]:7000", "[fd00:2::2]:7000"]
+
+    (problem,) = judge(Facts([member(name, zone=2 << 24) for name in hosts]))
+
+    assert problem.about == "zone" and "fd00:1::2, fd00:2::2 share" in problem.text
+    assert judge(Facts([member(name, zone=1) for name in hosts])) == []
 
 
 def test_volumes_that_nobody_can_read() -> None:

@@ -85,6 +85,14 @@ async def test_absent_hosts(site):
     assert "10.0.0.4:7000 absent, the cluster waits for it" in text
 
 
+async def test_no_volumes_is_not_claimed_without_a_quorum(site):
+    """A node that does not serve cannot know."""
+    async with site(token=False, overview=cluster(serving=False)) as browser:
+        text = (await browser.get("/")).text
+
+    assert "cannot list the volumes" in text and "no volumes" not in text and "0 volumes" not in text
+
+
 async def test_attachments(site, volumes):
     """The list and the page of a volume name the hosts that may write to it."""
     overview = cluster()

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from sheepdog.client.admin import Call
-from sheepdog.client.management import Client, SheepTooOld
+from sheepdog.client.management import Client, SheepTooOld, Volume
 from sheepdog.errors import InvalidParameters, SheepdogError, TransportError
 from sheepdog.model.settings import Change, batches
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Quit, Session, fail, misuse, name_bytes
+from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Quit, Session, as_text, complain, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 
 EXPLAINED = (Result.INVALID_PARMS, Result.NO_SUPPORT)
@@ -22,6 +22,13 @@ EXPLAINED = (Result.INVALID_PARMS, Result.NO_SUPPORT)
 def cluster(session: Session) -> Client:
     """The API of the contacted sheep. It does not fail over, because scripts expect an error from a dead sheep."""
     return Client(session.call)
+
+
+def warned(volume: Volume) -> Volume:
+    """Prints the warning of a new volume, if it has one."""
+    if volume.warning:
+        complain(f"Warning: VDI {as_text(volume.name)} was created, but {volume.warning}")
+    return volume
 
 
 def settings(call: Call, subject: str) -> dict[bytes, tuple[int, str]]:

@@ -19,7 +19,7 @@ from sheepdog.client.management import Client, SheepTooOld
 from sheepdog.errors import SheepdogError
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import counts_text
-from sheepdog.model.health import WORDS, Facts, JobProgress, Problem, all_jobs, judge, serving, worth_counting
+from sheepdog.model.health import WORDS, Facts, JobProgress, Problem, all_jobs, judge, outline, serving, worth_counting
 from sheepdog.model.health_details import Detail
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.sizes import format_size
@@ -128,10 +128,11 @@ def report(sample: Sample, facts: Facts) -> Report:
 
 def _problem_lines(problems: Sequence[Problem], names: HostNames) -> Iterator[str]:
     """The advice keeps its addresses, with which its commands work on any host."""
-    for problem in problems:
-        yield f"{'-*!'[problem.severity]} {names.within(problem.text)}"
-        if problem.severity and problem.advice:
-            yield f"    {problem.advice}"
+    for finding in outline(problems):
+        yield f"{'-*!'[finding.severity]} {names.within(finding.text)}"
+        yield from (f"  - {names.within(consequence)}" for consequence in finding.consequences)
+        if finding.severity and finding.advice:
+            yield f"    {finding.advice}"
 
 
 def _capacity_text(hosts: Sequence[Host], names: HostNames) -> str:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from sheepdog.contracts.measurements import DiskUse, Load, RecoveryProgress
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.census import Census
-from sheepdog.model.health import Problem
+from sheepdog.model.health import Problem, outline
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +104,10 @@ class ClusterState:
     """The nodes that left during the last 256 epochs, or that the cluster waits for (since API 1.2)."""
     census: Census = field(default_factory=Census)
     """How many of the referenced objects have all their shards, without the single volumes (since API 1.3)."""
+
+    def findings(self) -> list[tuple[int, str, tuple[str, ...], str]]:
+        """The problems as people read them: severity, text, the texts of its consequences, advice (since API 1.4)."""
+        return list(outline(self.problems))
 
 
 @dataclass(frozen=True, slots=True)

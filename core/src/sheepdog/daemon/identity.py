@@ -61,6 +61,8 @@ class Identity:
         """The mount point of the file system that contains the base directory."""
         self.accepted = False
         """The operator has accepted the base directory as it is."""
+        self.was_member = False
+        """The host has belonged to a cluster, even if its base directory is empty now."""
         self.disks_moved = False
         """The disks, or their paths, are not those of the previous run."""
         self.disk_lost = False
@@ -76,6 +78,9 @@ class Identity:
         self.record = record
         self.accepted = self.disks_moved = self.disk_lost = self.disk_outdated = False
 
+    def check_erasable(self, path: str) -> None:
+        """:raises StoreError: the node cannot do without what is in the directory."""
+
     def disk_added(self, path: str) -> None:
         """The empty directory is a disk of this host, also after a restart."""
 
@@ -87,6 +92,10 @@ class Identity:
 
     def disks_wiped(self) -> None:
         """The store has erased its disks, perhaps with their labels; they are labelled again."""
+
+    def volatile(self) -> dict[str, str]:
+        """The file system of each directory that does not outlast a reboot or its container. Does not block."""
+        return {}
 
     def may_return(self, path: str) -> bool:
         """Whether the sheep should be restarted after this disk, its last one, has failed. Does not block."""

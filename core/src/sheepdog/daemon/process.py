@@ -40,6 +40,7 @@ from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
+from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.opening import LocalStores
@@ -66,6 +67,8 @@ def main(config: SheepConfig, supervisor: Supervisor) -> int:
     keep_freed()
     try:
         driver = plugins.make_cluster_driver(config.cluster, config.base)
+        if (host_file := read_host_file(config)) is not None:
+            driver.suggest_hosts(host_file.hosts)
         front_ends = [plugins.make_front_end(front.name, front.options) for front in config.front_ends]
         passphrases = Passphrases(config.volume_keys) if config.volume_keys is not None else None
         redundancies = plugins.installed_redundancies()
@@ -110,6 +113,8 @@ async def _run_sheep(
     found = survey(config)
     for path, failure in found.failed.items():
         logger.warning("the disk %s is not used: %s. 'dog node md plug' erases it and uses it again", path, failure)
+    for warning in found.warnings:
+        logger.warning("%s", warning)
     directories = FileIdentity(config, storedir, found)
     if not config.gateway:
         config = replace(config, disks=found.paths)

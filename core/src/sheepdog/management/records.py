@@ -68,6 +68,8 @@ class Volume:
     """``None`` if every host may write to it."""
     disk_class: str = ""
     """The class of the disks that store its data, or that it is moving to; empty for any disk."""
+    warning: str = ""
+    """Why it cannot be written with the present zones; empty if it can (since API 1.4)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +313,7 @@ def volume_of(row: Fields) -> Volume:
         limits=unpack_rate(settings.get(LIMIT)),
         write_back=settings.get(CACHE) == WRITE_BACK,
         attachments=Attachments.unpack(settings[ATTACHED]) if ATTACHED in settings else None,
+        warning=row.get("warning", ""),
         **_stored(row),
     )
 

@@ -43,6 +43,8 @@ class VolumeOperations(Operations):
     ) -> Volume:
         """Creates an empty volume, and returns it. If a volume of that name is as requested, returns that one.
 
+        Its ``warning`` says so if the cluster has too few zones to write to it.
+
         :param redundancy: ``3`` for three replicas, ``4:2`` for an erasure code; by default that of the cluster.
         :param passphrase: encrypts the volume. It stays in this process. It needs the extra ``encryption``.
         :param object_bytes: a power of two from 1 MiB to 2 GiB; by default that of the cluster.

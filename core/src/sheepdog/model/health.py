@@ -14,7 +14,7 @@ from sheepdog.model.census import Census
 from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
 from sheepdog.model.electorate import Electorate
-from sheepdog.model.host_health import refused_hosts, waiting_advice
+from sheepdog.model.host_health import quorum_finding, refused_hosts, shared_zones, waiting_advice
 from sheepdog.model.hosts import host_of
 from sheepdog.model.jobs import RUNNING, job_findings
 from sheepdog.model.path_health import path_findings
@@ -54,6 +54,38 @@ class Problem(NamedTuple):
     advice: str = ""
 
 
+class Cause(Problem):
+    """A node that is down, or the loss of the quorum. Programs see an ordinary problem."""
+
+    __slots__ = ()
+
+
+class Consequence(Problem):
+    """A problem that ends when the causes do. Programs see an ordinary problem."""
+
+    __slots__ = ()
+
+
+class Finding(NamedTuple):
+    """A problem as people read it. ``severity`` includes that of its consequences."""
+
+    severity: int
+    text: str
+    consequences: tuple[str, ...]
+    advice: str
+
+
+def outline(problems: Sequence[Problem]) -> list[Finding]:
+    """Puts the consequences below the last cause, so that one outage has one remedy. The worst finding comes first."""
+    causes = [one for one in problems if isinstance(one, Cause)]
+    below = [one for one in problems if isinstance(one, Consequence)] if causes else []
+    worst = max((one.severity for one in (*causes, *below)), default=HEALTHY)
+    texts = tuple(f"{one.text}; {one.advice}" if one.severity == BROKEN else one.text for one in below)
+    found = [Finding(worst, one.text, texts if one is causes[-1] else (), one.advice) for one in causes]
+    found += [Finding(one.severity, one.text, (), one.advice) for one in problems if one not in (*causes, *below)]
+    return sorted(found, key=lambda finding: -finding.severity)
+
+
 class AbsentVdi(NamedTuple):
     """What is known of a vdi without its inode. The name is empty if it was deleted.
 
@@ -84,6 +116,8 @@ class Member:
     @classmethod
     def answered(cls, name: str, health: dict[str, Any], asked: float, arrived: float) -> Member:
         """A member that has read its clock at some moment between those two times of our clock."""
+        if not health.get("admitted", True):  # no list of members has named it, so ``name`` may be a loopback address
+            name = health.get("node", name)
         return cls(name, health, float(health["time"]) - (asked + arrived) / 2, skew_error_s=abs(arrived - asked) / 2)
 
 
@@ -112,13 +146,14 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
-        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores, _jobs, _modules,
+        _voters, _certificates, _schedules, _hosts, _zones, _local_access, _classes, _stores, _jobs, _modules,
         _tenants,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
         explained = any(problem.about in ("recovery", "absent", "copies", "missing") for problem in found)
-        found += map(Problem._make, census_findings(facts.census, explained=explained))
+        for row in census_findings(facts.census, explained=explained):
+            found.append((Problem if row[1] == "census" else Consequence)(*row))
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
     if any(problem.severity for problem in found):
         found += _gone(facts)  # else the others have everything, and nobody misses them
@@ -206,6 +241,18 @@ def worth_asking(members: Sequence[Member]) -> list[str]:
     return [name for name in dict.fromkeys(awaited) if name not in asked]
 
 
+def with_awaited(members: Sequence[Member], awaited: Sequence[Member]) -> list[Member]:
+    """Adds the answers of the nodes that ``worth_asking`` has named: of those that serve, or else of all that run."""
+    return [*members, *(serving(awaited) or (one for one in awaited if one.health is not None))]
+
+
+def down_nodes(members: Sequence[Member]) -> list[str]:
+    """The nodes that do not answer, or that are awaited and have not answered."""
+    running = {one.name for one in members if one.health is not None}
+    awaited = (name for one in members for name in (one.health or {}).get("awaited", ()))
+    return [name for name in dict.fromkeys([*(one.name for one in members), *awaited]) if name not in running]
+
+
 def worth_counting(members: Sequence[Member]) -> bool:
     """Whether to take a census. It would wait for a silent member again, and the cluster is degraded anyway then."""
     return all(member.health is not None and not member.health.get("unreachable") for member in members)
@@ -219,6 +266,10 @@ def serving(members: Sequence[Member]) -> list[Member]:
 def _status(facts: Facts) -> Iterator[Problem]:
     running = bool(serving(facts.members))
     outside = DEGRADED if running else BROKEN
+    if _lacks_quorum(facts):
+        raft = any(health.get("driver_name") == "raft" for _, health in _answers(facts))
+        yield Cause(BROKEN, "waiting", *quorum_finding(down_nodes(facts.members), raft=raft))
+        return
     # An admitted member knows for whom the cluster waits. A sheep that is still joining knows only its own past.
     for name, health in sorted(_answers(facts), key=lambda answer: not answer[1].get("admitted", True)):
         if health["serving"]:
@@ -230,17 +281,37 @@ def _status(facts: Facts) -> Iterator[Problem]:
             advice = "check the network and the firewalls; the node rejoins automatically"
             yield Problem(outside, "outside", text, advice)
         elif health["awaited"] and not running:
+            down = [node for node in health["awaited"] if node in down_nodes(facts.members)]
             advice = waiting_advice(health.get("resume", {}))
-            if not health.get("admitted", True):
-                advice = f"start them; 'dog cluster driver -a {name}' says whether the cluster driver has a quorum"
-            yield Problem(BROKEN, "waiting", f"the cluster waits for {', '.join(health['awaited'])}", advice)
+            if not down or not health.get("admitted", True):
+                advice = f"start those that are down; 'dog cluster driver -a {name}' shows the state of the driver"
+            yield Problem(BROKEN, "waiting", f"the cluster waits for {', '.join(down or health['awaited'])}", advice)
             return
         elif health["status"] == "WAIT" and not health["epoch"] and not running:
-            yield Problem(BROKEN, "unformatted", "the cluster is not formatted", "dog cluster format")
+            yield _without_cluster(facts, name, health)
             return
         else:
             advice = f"it rejoins automatically if it can; 'dog cluster driver -a {name}' shows its view of the cluster"
             yield Problem(outside, "outside", f"{name} is not a cluster member at the moment", advice)
+
+
+def _lacks_quorum(facts: Facts) -> bool:
+    """Nodes of a formatted cluster answer, and none of them has a working session with the cluster driver."""
+    answers = [health for _, health in _answers(facts) if not health.get("excluded")]
+    return any(health["epoch"] for health in answers) and not any(
+        health["serving"] or (health.get("admitted", True) and health.get("driver", {}).get("state") != "no quorum")
+        for health in answers
+    )
+
+
+def _without_cluster(facts: Facts, name: str, health: Mapping[str, Any]) -> Problem:  # Any: as in Member
+    """A node knows no epoch. A format would be fatal if its cluster exists and it has just not found it."""
+    advice = f"check that the other hosts run and that it can reach them; 'dog cluster driver -a {name}' has details"
+    if former := [node for node, its in _answers(facts) if its.get("was_member")]:
+        return Problem(BROKEN, "outside", f"{former[0]} has an empty directory and has not found its cluster", advice)
+    if not health.get("admitted", True):
+        return Problem(BROKEN, "outside", f"{name} has not joined a cluster yet", advice)
+    return Problem(BROKEN, "unformatted", "the cluster is not formatted", "dog cluster format")
 
 
 def _named(names: Sequence[str]) -> str:
@@ -250,16 +321,19 @@ def _named(names: Sequence[str]) -> str:
 
 def _data_path(facts: Facts) -> Iterator[Problem]:
     yield from (Problem(DEGRADED, "network", *finding) for finding in path_findings(dict(_answers(facts))))
+    silent = {member.name for member in facts.members if member.health is None}
     for name, health in _answers(facts):
         if not health["serving"]:
             continue
         if health.get("unreachable"):
             text = f"{name} cannot reach {_named(health['unreachable'])} on the data path, and I/O waits"
             advice = "check the network and the firewalls; the cluster removes unreachable hosts automatically"
-            yield Problem(DEGRADED, "network", text, advice)
+            kind = Consequence if silent.issuperset(health["unreachable"]) else Problem
+            yield kind(DEGRADED, "network", text, advice)
         elif health.get("stuck_s", 0) > STUCK_S:
             text = f"{name}: requests have been waiting for {duration_text(health['stuck_s'])}"
-            yield Problem(DEGRADED, "stuck", text, "look for a slow disk or network; the log of that sheep has details")
+            advice = "look for a slow disk or network; the log of that sheep has details"
+            yield (Consequence if silent else Problem)(DEGRADED, "stuck", text, advice)
 
 
 def _slow(facts: Facts) -> Iterator[Problem]:
@@ -287,7 +361,8 @@ def _members(facts: Facts) -> Iterator[Problem]:
         if member.health is None:
             advice = "check the host; if the cluster removes it, the other nodes rebuild its replicas"
             why = f": {member.why}" if member.why else ""
-            yield Problem(DEGRADED, "silent", f"{member.name} does not answer{why}", advice)
+            kind = Consequence if _lacks_quorum(facts) else Cause
+            yield kind(DEGRADED, "silent", f"{member.name} does not answer{why}", advice)
         elif not member.health and member.why:
             yield Problem(HEALTHY, "unknown", f"{member.name} was not queried: {member.why}")
         elif not member.health:
@@ -305,7 +380,16 @@ def _gone(facts: Facts) -> Iterator[Problem]:
     for name, when in [one for one in missed(facts) if one[0] not in expected][:NAMED_MAX]:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
         advice = f"restart it; if it is permanently lost: dog node remove --lost {name}"
-        yield Problem(HEALTHY, "gone", f"{name} has been down since {since}", advice)
+        yield _down(facts, name)(HEALTHY, "gone", f"{name} has been down since {since}", advice)
+
+
+def _down(facts: Facts, name: str) -> type[Problem]:
+    """If the node was refused at its start, that is the cause."""
+    return Consequence if any(name in health.get("refused", ()) for _, health in _answers(facts)) else Cause
+
+
+def _absent(facts: Facts) -> set[str]:
+    return {name for name, _ in missed(facts)} | _waits(facts).keys()
 
 
 def _volumes(facts: Facts) -> Iterator[Problem]:
@@ -317,14 +401,15 @@ def _volumes(facts: Facts) -> Iterator[Problem]:
         if vdis:
             away = ", ".join(dict.fromkeys(node for vdi in vdis for node in vdi.away))
             text = f"the cluster cannot read {_named([fsdecode(vdi.name) for vdi in vdis])}: {state}"
-            yield Problem(BROKEN, state, text, advice.format(away=away))
+            yield (Consequence if away else Problem)(BROKEN, state, text, advice.format(away=away))
     needs = facts.census.widths if facts.census is not None and facts.census.counted else facts.needs
     short = {zones: count for zones, count in needs.items() if zones > facts.zones}
     if short and facts.zones:
         count, zones = sum(short.values()), max(short)
         what = plural(count, "volume or snapshot has", "volumes and snapshots have")
         text = f"{what} too few replicas: {zones} zones are needed, and the cluster has {facts.zones}"
-        yield Problem(DEGRADED, "copies", text, "start sheep on more hosts")
+        kind = Consequence if facts.zones + len(_absent(facts)) >= zones else Problem
+        yield kind(DEGRADED, "copies", text, "start sheep on more hosts")
 
 
 def _recovery(facts: Facts) -> Iterator[Problem]:
@@ -344,14 +429,14 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         if paused := [name for name, health in _answers(facts) if health["recovery"].get("paused")]:
             text += f"; it pauses, because a disk of {_named(paused)} is nearly full"
             advice = "add disks or hosts, delete snapshots, or cancel the move or drain with --cancel"
-        yield Problem(DEGRADED, "recovery", text, advice)
+        yield (Problem if paused else Consequence)(DEGRADED, "recovery", text, advice)
     elif any(state["unfinished"] and not state.get("awaited") for state in states):
         if any(state["disabled"] for state in states):
             text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"
+            yield Problem(DEGRADED, "missing", text, advice)
         else:
-            text = "some objects are missing, and no member has them"
             advice = "start the nodes that are down; 'dog cluster check' names the volumes"
-        yield Problem(DEGRADED, "missing", text, advice)
+            yield Consequence(DEGRADED, "missing", "some objects are missing, and no member has them", advice)
 
 
 def _maintenance(facts: Facts) -> dict[str, float]:
@@ -376,7 +461,8 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
         if name in waits:
             why = "is down for maintenance" if name in maintenance else "is down"
             text = f"{name} {why}, and the cluster waits {left} more before it rebuilds its data"
-            yield Problem(DEGRADED, "absent", text, f"start it; if it will not return, {off} starts the rebuild now")
+            advice = f"start it; {off} starts the rebuild now; if it is permanently lost: dog node remove --lost {name}"
+            yield _down(facts, name)(DEGRADED, "absent", text, advice)
         else:
             text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
             yield Problem(HEALTHY, "maintenance", text, f"{off} ends that")
@@ -448,7 +534,7 @@ def _disks(facts: Facts) -> Iterator[Problem]:
 
 def _refused(facts: Facts) -> Iterator[Problem]:
     for text, advice in refused_hosts(health for _, health in _answers(facts)):
-        yield Problem(DEGRADED, "disk", text, advice)
+        yield Cause(DEGRADED, "disk", text, advice)
 
 
 def _voters(facts: Facts) -> Iterator[Problem]:
@@ -468,7 +554,8 @@ def _voters(facts: Facts) -> Iterator[Problem]:
             advice = "its host is in maintenance; start it before you take another host down"
         elif change is not None:
             advice += f"; if it is permanently lost: dog cluster replace-voter {change[0]} {change[1]}"
-        yield Problem(DEGRADED, "voter", f"the raft voter {lost[0]} is down", advice)
+        kind = Consequence if host_of(lost[0]) in map(host_of, _absent(facts)) else Problem
+        yield kind(DEGRADED, "voter", f"the raft voter {lost[0]} is down", advice)
     elif change is not None and not electorate.losses:
         text = f"the cluster has only one raft voter, {electorate.voters[0]}, and stops if that host fails"
         yield Problem(DEGRADED, "voter", text, f"dog cluster add-voter {change[1]}, then add a third voter")
@@ -522,6 +609,11 @@ def _hosts(facts: Facts) -> Iterator[Problem]:
         text = ", ".join(f"{count} of {version}" for version, count in versions.most_common())
         advice = "upgrade all sheep to the same version"
         yield Problem(HEALTHY, "versions", f"the sheep run different versions: {text}", advice)
+
+
+def _zones(facts: Facts) -> Iterator[Problem]:
+    for text, advice in shared_zones({name: one["zone"] for name, one in _answers(facts) if "zone" in one}):
+        yield Problem(HEALTHY, "zone", text, advice)
 
 
 def _local_access(facts: Facts) -> Iterator[Problem]:

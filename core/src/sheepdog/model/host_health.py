@@ -1,10 +1,46 @@
-"""The words of ``dog cluster health`` about hosts that are absent because of their directories or an outage."""
+"""The words of ``dog cluster health`` about absent hosts, a lost quorum, and zones."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
+
+from sheepdog.model.hosts import host_of
+from sheepdog.model.node import default_zone, parse_address
+
+
+def quorum_finding(down: Sequence[str], *, raft: bool) -> tuple[str, str]:
+    """The finding and the advice for a cluster in which no node has a session with the cluster driver."""
+    text = "the cluster has no quorum" if raft else "the cluster driver has no quorum, or cannot be reached"
+    if down:
+        text += f": {', '.join(down)} {'is' if len(down) == 1 else 'are'} down or unreachable"
+    if not raft:
+        return text, "start the coordination service and the nodes that are down; see docs/cluster-drivers.md"
+    if not down:
+        return text, "all nodes run; if this lasts, check the Raft port and the secret, and see docs/troubleshooting.md"
+    return text, (
+        "start the hosts that are down; if they are permanently lost: dog cluster restore-quorum "
+        "(docs/runbooks.md#recover-from-a-lost-quorum)"
+    )
+
+
+def shared_zones(zones: Mapping[str, int]) -> Iterator[tuple[str, str]]:
+    """The finding and the advice for hosts whose addresses give them the same default zone.
+
+    :param zones: by the ``address:port`` of each node.
+    """
+    hosts: dict[int, set[str]] = {}
+    for node, zone in zones.items():
+        if ":" in (host := host_of(node)) and zone == default_zone(parse_address(host)):
+            hosts.setdefault(zone, set()).add(host)
+    for zone, sharing in hosts.items():
+        if len(sharing) > 1:
+            text = f"{', '.join(sorted(sharing))} share the zone {zone}, because their addresses end alike"
+            yield (
+                f"{text}, and keep one replica between them",
+                "give each host its own zone in sheep.toml, one at a time",
+            )
 
 
 def waiting_advice(resume: Mapping[str, Any]) -> str:  # Any: as ``Resume.outlook`` says

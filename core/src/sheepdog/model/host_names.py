@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from sheepdog.model.hosts import host_of
-from sheepdog.model.node import default_zone, parse_address
+from sheepdog.model.node import default_zone, host_zone, parse_address
 
 USUAL_PORT = "7000"
 
@@ -31,7 +31,9 @@ class HostNames:
             for spelling in (name, name.partition(".")[0]):
                 self._addresses.setdefault(spelling.lower(), set()).add(host_of(node))
         self._names = {host_of(node): name for node, name in self._hostnames.items() if len(self.addresses(name)) == 1}
-        self._zones = {default_zone(parse_address(host)): host for host in sorted(self._nodes_on)}
+        self._zones = {
+            of(parse_address(host)): host for host in sorted(self._nodes_on) for of in (default_zone, host_zone)
+        }
 
     def addresses(self, name: str) -> list[str]:
         """Of the hosts that have this name, with or without its domain."""

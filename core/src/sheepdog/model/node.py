@@ -10,6 +10,7 @@ of a record wherever several stand in a row: on the wire to clients, and in epoc
 from __future__ import annotations
 
 import ipaddress
+from binascii import crc32
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -68,6 +69,11 @@ def format_address(address: bytes) -> str:
 def default_zone(address: bytes) -> int:
     """The zone of a sheep started without ``-z``: the last four address bytes as a little-endian integer."""
     return int.from_bytes(address[12:16], "little")
+
+
+def host_zone(address: bytes) -> int:
+    """The zone that ``sheep init`` and ``sheep join`` give a host. For IPv6 it depends on the whole address."""
+    return crc32(address) if any(address[:12]) else default_zone(address)
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -1,4 +1,4 @@
-"""What ``dog cluster health`` says about the files of thin stores."""
+"""What ``dog cluster health`` says about file systems, and about the files of thin stores."""
 
 from __future__ import annotations
 
@@ -17,23 +17,34 @@ COPY_ON_WRITE = {
 """File systems on which a thin store may take more space than it reports, and why."""
 COPY_ON_WRITE_ADVICE = "keep a fifth of the disk free, or use ext4 or XFS (docs/thin.md)"
 
+VOLATILE = {
+    "tmpfs": "which is in memory and loses all data at a reboot",
+    "ramfs": "which is in memory and loses all data at a reboot",
+    "overlay": "which usually loses all data with its container",
+}
+"""File systems that are not stable storage, and why."""
+VOLATILE_ADVICE = "use a disk with ext4 or XFS for data that you need"
 
-def copy_on_write_text(disks: str, filesystem: str) -> str:
-    return f"the file system of {disks} is {filesystem}, {COPY_ON_WRITE[filesystem]}"
+
+def filesystem_warning(disks: str, filesystem: str) -> tuple[str, str] | None:
+    """The finding and the advice for such a file system; ``None`` for any other."""
+    why = (COPY_ON_WRITE | VOLATILE).get(filesystem)
+    advice = VOLATILE_ADVICE if filesystem in VOLATILE else COPY_ON_WRITE_ADVICE
+    return None if why is None else (f"the file system of {disks} is {filesystem}, {why}", advice)
 
 
 def filesystem_notices(answers: Answers) -> Iterator[tuple[str, str]]:
     """One notice and its advice for each such file system that the cluster uses."""
-    for filesystem in COPY_ON_WRITE:
+    for filesystem in (*VOLATILE, *COPY_ON_WRITE):
         disks = [
             f"{path} on {node}"
             for node, health in answers.items()
-            for path, its in health.get("copy_on_write", {}).items()
+            for path, its in (health.get("volatile", {}) | health.get("copy_on_write", {})).items()
             if its == filesystem
         ]
-        if disks:
-            others = f" and of {plural(len(disks) - 1, 'other disk')}" if len(disks) > 1 else ""
-            yield copy_on_write_text(disks[0] + others, filesystem), COPY_ON_WRITE_ADVICE
+        others = f" and of {plural(len(disks) - 1, 'other disk')}" if len(disks) > 1 else ""
+        if disks and (warning := filesystem_warning(disks[0] + others, filesystem)):
+            yield warning
 
 
 def damage_findings(answers: Answers) -> Iterator[tuple[str, str]]:

@@ -16,7 +16,7 @@ from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_lab
 from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.clusterinfo import DiskConfig
 
 CTIME = 7 << 32
@@ -267,3 +267,31 @@ def test_label_after_short_writes(tmp_path, monkeypatch):
     assert read_label(str(tmp_path)) == label
     assert advance_label(str(tmp_path), label)
     assert read_label(str(tmp_path)) == label._replace(generation=2)
+
+
+def test_new_node_spares_foreign_files(tmp_path):
+    """It would erase them when it joins. A classic command line keeps that behaviour, and gets a warning."""
+    base, disk = tmp_path / "base", tmp_path / "disk"
+    for name in ("packs/index", ".stale/0000000100000001.3", "alive.tmp", "lost+found/#1"):
+        (disk / name).parent.mkdir(parents=True, exist_ok=True)
+        (disk / name).touch()
+    config = SheepConfig(str(base), (str(disk),), file=str(tmp_path / "sheep.toml"))
+    assert survey(config).warnings == []
+    (disk / "guest.qcow2").touch()
+
+    with pytest.raises(DirectoryRefused, match=r"did not write \(guest.qcow2\)"):
+        survey(config)
+    assert "(guest.qcow2)" in survey(replace(config, file=None)).warnings[0]
+    base.mkdir()
+    (base / "sheepdog-accept").touch()
+    assert survey(config).paths == (str(disk),)
+
+
+def test_own_files_are_no_new_disk(host):
+    """Plugging erases the directory, so it must not hold the base directory, a part of it, or the configuration."""
+    identity = host.serve()
+
+    for path in (host.base.parent, host.base, host.base / "raft"):
+        with pytest.raises(StoreError, match="a new disk is erased"):
+            identity.check_erasable(str(path))
+    identity.check_erasable(str(host.base / "obj2"))

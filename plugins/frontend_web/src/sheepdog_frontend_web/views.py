@@ -80,6 +80,7 @@ class Views:
             "query": query.get("q", ""),
             "sort": sort,
             "trouble": self._watch.trouble,
+            "known": bool(listing.families) or (state.serving and self._watch.has_listed and not self._watch.trouble),
             "snapshots_shown": SNAPSHOTS_SHOWN,
             "rates": rates,
             "now": rates[-1] if rates else Rates(),
@@ -93,6 +94,8 @@ class Views:
         if family is None:
             self._watch.changed()  # it may be new
             family = (await self._watch.listing()).families.get(name)
+        if family is None and (self._watch.trouble or not self._watch.has_listed):
+            raise Refused(503, "This node cannot list the volumes at the moment.")
         if family is None:
             raise Refused(404, "There is no such volume.")
         return family

@@ -55,6 +55,7 @@ class Watch:
         self._lookers = 0
         self._wanted = anyio.Event()
         self.rates: deque[Rates] = deque(maxlen=SAMPLES)
+        self.has_listed = False
         self.trouble = ""
         """Why the list of volumes is old; empty if it is not."""
 
@@ -86,7 +87,7 @@ class Watch:
             logger.exception("the volumes cannot be listed")
             self.trouble = "see the log of the sheep for details"
         else:
-            self._listing, self.trouble = listing, ""
+            self._listing, self.trouble, self.has_listed = listing, "", True
             if self._listed_until:  # nothing has changed meanwhile
                 self._listed_until = self._clock.monotonic() + max(LISTING_S_MIN, REST * took_s)
         finally:

@@ -9,7 +9,7 @@ from functools import partial
 
 from sheepdog.client.connection import CertificateRefused, Connection
 from sheepdog.errors import ProtocolError, TransportError
-from sheepdog.model.health import Member, serving, worth_asking
+from sheepdog.model.health import Member, with_awaited, worth_asking
 from sheepdog.model.health_details import REPORT_BYTES_MAX, Detail
 from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.results import Result
@@ -26,10 +26,10 @@ def ask_members(session: Session) -> list[Member]:
     return ask_all(session, names)
 
 
-def ask_running_cluster(session: Session, members: Sequence[Member]) -> list[Member]:
-    """Sheep that serve although ``members`` do not, as when the contacted sheep is still joining."""
+def ask_awaited(session: Session, members: Sequence[Member]) -> list[Member]:
+    """If none of ``members`` serves, adds the answers of the nodes for which they wait. Those may serve."""
     names = worth_asking(members)
-    return serving(ask_all(session, names)) if names else []
+    return with_awaited(members, ask_all(session, names) if names else ())
 
 
 def ask_all(session: Session, names: Sequence[str], details: Detail = Detail.NONE) -> list[Member]:

@@ -16,11 +16,11 @@ from sheepdog.client.management import ObjectCounts, SheepTooOld
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.census_health import counts_text
-from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving, worth_counting
+from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, outline, serving, worth_counting
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog_cli.dog import management
-from sheepdog_cli.dog.cluster.ask_members import ask_members, ask_running_cluster
+from sheepdog_cli.dog.cluster.ask_members import ask_awaited, ask_members
 from sheepdog_cli.dog.cluster.options import Watch
 from sheepdog_cli.dog.cluster.volume_ages import Age, ages, print_ages
 from sheepdog_cli.dog.declarations import classic
@@ -83,10 +83,12 @@ def _print(facts: Facts, problems: Sequence[Problem], state: str, names: HostNam
         return
     when = time.strftime("%H:%M:%S ") if watch else ""
     out(f"{when}The cluster is {state}.\n")
-    for problem in problems:
-        out(f"{' *!'[problem.severity]} {as_text(names.within(problem.text))}\n")
-        if problem.advice:
-            out(f"      {as_text(problem.advice)}\n")
+    for finding in outline(problems):
+        out(f"{' *!'[finding.severity]} {as_text(names.within(finding.text))}\n")
+        for consequence in finding.consequences:
+            out(f"    - {as_text(names.within(consequence))}\n")
+        if finding.advice:
+            out(f"      {as_text(finding.advice)}\n")
     counts = facts.census.objects if facts.census is not None and not facts.census.silent else ObjectCounts()
     if counts.complete != counts.total:
         out(f"  census: {counts_text(counts)}\n")
@@ -100,7 +102,7 @@ def _learn(session: Session) -> Facts:
     members = ask_members(session)
     facts = Facts(members=members)
     if not serving(members):
-        return Facts(members=[*members, *ask_running_cluster(session, members)])
+        return Facts(members=ask_awaited(session, members))
     if not all(member.health["serving"] for member in members if member.health) and not _serves(session):
         return facts  # a sheep that is joining can tell no more, and its reads would wait
     started = time.monotonic()

@@ -95,7 +95,7 @@ def check_room(place: Place, needed: int) -> None:
 def open_place(place: Place, size: int, *, private: bool = False) -> Iterator[Target]:
     """Takes a disk of that size, which is in its place when the block ends.
 
-    :param private: a file is for its owner alone.
+    :param private: a file is for its owner alone, even if it replaces one that was not.
     :raises CannotWrite: it cannot be written.
     :raises QemuFailed: likewise.
     :raises OSError: likewise.

@@ -144,7 +144,7 @@ class StreamTarget(Target):
 def replaced(path: str, *, private: bool = False) -> Iterator[str]:
     """The path of a new file, which is the one at ``path`` when the block ends, and gone when it fails.
 
-    :param private: only its owner may read it, whatever the mode of the former file was.
+    :param private: only its owner may read it, as with a new file, whatever the mode of the former file was.
     :raises CannotWrite: somebody else is writing that file.
     :raises OSError: there can be none.
     """
@@ -166,10 +166,7 @@ def replaced(path: str, *, private: bool = False) -> Iterator[str]:
             yield new
             with open(new, "rb") as file:
                 os.fsync(file.fileno())
-            if private:
-                os.chmod(new, 0o600)
-            elif os.path.exists(path):
-                os.chmod(new, stat.S_IMODE(os.stat(path).st_mode))
+            os.chmod(new, 0o600 if private or not os.path.exists(path) else stat.S_IMODE(os.stat(path).st_mode))
             os.replace(new, path)
             sync_directory(parent or ".")
         finally:

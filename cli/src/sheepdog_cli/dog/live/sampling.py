@@ -15,7 +15,7 @@ from sheepdog.model.health import Member, serving
 from sheepdog.model.health_details import Detail
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.node import Node, VnodeMode
-from sheepdog_cli.dog.cluster.ask_members import ask_all, ask_running_cluster, member_connection
+from sheepdog_cli.dog.cluster.ask_members import ask_all, ask_awaited, member_connection
 from sheepdog_cli.dog.names import hostnames
 from sheepdog_cli.dog.session import Session
 
@@ -58,7 +58,7 @@ class Sampler:
         session = self._session
         source, (nodes, mode) = self._membership()
         members = ask_all(session, [node.id.text for node in nodes] or [source], self._details)
-        if not serving(members) and (running := ask_running_cluster(session, members)):
+        if not serving(members) and (running := serving(members := ask_awaited(session, members))):
             self._sources.insert(0, running[0].name)
             source, (nodes, mode) = self._membership()
             inside = ask_all(session, [node.id.text for node in nodes] or [source], self._details)

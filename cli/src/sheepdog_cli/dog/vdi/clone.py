@@ -25,7 +25,7 @@ from sheepdog.wire import commands
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import EXPLAINED, api_name, cluster
+from sheepdog_cli.dog.management import EXPLAINED, api_name, cluster, warned
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.room import NoSpaceCheck, SpaceDryRun, check_room, room_guard
@@ -120,7 +120,8 @@ def _share(session: Session, snapshot: InodeHeader, target: str, disk_class: str
     try:
         with _creating(target, disk_class):
             source = ById(stable_id(snapshot.vdi_id, snapshot.create_time))
-            return cluster(session).clone_snapshot(source, api_name(target), exclusive=True, disk_class=disk_class).vid
+            made = cluster(session).clone_snapshot(source, api_name(target), exclusive=True, disk_class=disk_class)
+            return warned(made).vid
     except SheepTooOld:
         return create_like(session, target, snapshot, base_vid=snapshot.vdi_id)
 

@@ -24,7 +24,7 @@ from sheepdog.model.settings import REPLICATED_ONLY
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import EXPLAINED, api_name, cluster
+from sheepdog_cli.dog.management import EXPLAINED, api_name, cluster, warned
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import PassphraseFile, passphrase, warn_of_loss
@@ -164,11 +164,12 @@ def make(
     chosen_shift = shift if hyper else given_shift  # the cluster knows its own default
     try:
         try:
-            vid = cluster(session).create_volume(
+            made = cluster(session).create_volume(
                 api_name(shown), disk_size, redundancy=str(redundancy or ""), labels=labels, write_back=new.write_back,
                 passphrase=secret or None, object_bytes=chosen_shift and 1 << chosen_shift, hyper=hyper, exclusive=True,
                 disk_class=new.disk_class,
-            ).vid  # fmt: skip
+            )  # fmt: skip
+            vid = warned(made).vid
         except SheepTooOld:
             if new.write_back or new.disk_class:
                 raise

@@ -52,10 +52,10 @@ class Farm:
             reason = os.strerror(errno.ENOTDIR)
             raise FarmError(f"Path is not a directory: {path}\nFail to create directory: {reason}")
         try:
-            os.makedirs(path, 0o755, exist_ok=True)
-            os.makedirs(self._objects, 0o755, exist_ok=True)
+            os.makedirs(path, 0o700, exist_ok=True)
+            os.makedirs(self._objects, 0o700, exist_ok=True)
             for number in range(256):
-                os.makedirs(os.path.join(self._objects, f"{number:02x}"), 0o755, exist_ok=True)
+                os.makedirs(os.path.join(self._objects, f"{number:02x}"), 0o700, exist_ok=True)
             with open(self._log_path, "ab"):
                 pass
             with open(self._log_path, "rb") as source:
@@ -183,7 +183,7 @@ class Farm:
         # Under another name first: a file that is there is complete, whenever we are stopped.
         temporary = f"{path}.{os.getpid()}.{threading.get_ident()}.tmp"
         try:
-            with open(temporary, "wb") as target:
+            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as target:
                 target.write(data)
                 target.flush()
                 os.fsync(target.fileno())

@@ -56,8 +56,10 @@ class Directories:
             tasks.start_soon(self._resume.run)
 
     async def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
-        """For health: ``refused`` (address -> reason) and ``resume`` (see ``Resume.outlook``)."""
-        return {"refused": self.refusals.current(), "resume": await self._resume.outlook()}
+        """For health: ``refused`` (address -> reason), ``resume`` (see ``Resume.outlook``), and from ``Identity``."""
+        identity = self.generations.identity
+        own = {"was_member": identity.was_member, "volatile": identity.volatile()}
+        return own | {"refused": self.refusals.current(), "resume": await self._resume.outlook()}
 
     def _activity(self) -> Activity:
         stats, recovery, progress = self._stats, self._backend.recovery, self._notes.progress

@@ -127,7 +127,7 @@ class Health:
     async def facts(self, details: Detail = Detail.NONE) -> dict[str, Any]:  # Any: what CBOR carries
         """How this sheep is, in a form that CBOR can carry.
 
-        ``version``, and the features that it ``knows``.
+        ``node``, ``version``, the features that it ``knows``, and its ``driver_name``.
         ``time`` (of this host's clock), ``epoch``, ``status``, ``serving``; ``awaited``: members of the
         last epoch for whom the cluster waits; ``recovery``: ``active``, ``unfinished``, ``disabled``, ``finished`` and
         ``total`` objects, ``object_bytes`` of the largest; ``disks``: path -> (size, free); ``failed``: path -> why
@@ -162,8 +162,10 @@ class Health:
             "serving": state.serving,
             "admitted": self._membership.admitted,
             "excluded": state.excluded,
+            "node": state.me.id.text,
             "zone": state.me.zone,
-            "awaited": [node.text for node in self._membership.awaited()],
+            "awaited": [node.text for node in self._membership.awaited() if node != state.me.id],
+            "driver_name": self._membership.driver_name,
             "recovery": {
                 "active": recovery.in_recovery,
                 "unfinished": recovery.unfinished,

@@ -45,9 +45,11 @@ from sheepdog.model.health import (
     JobProgress,
     Member,
     all_jobs,
+    down_nodes,
     judge,
     missed,
     serving,
+    with_awaited,
     worth_asking,
     worth_counting,
 )
@@ -155,7 +157,7 @@ class ClusterOverview(Overview):
         members = await self._health.ask_all(nodes)
         more = worth_asking(members)
         others = await self._health.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
-        facts = Facts(members=[*members, *serving(others)])
+        facts = Facts(members=with_awaited(members, others))
         if state.serving:
             facts.zones = len({node.zone for node in state.ring.storage})
             facts.needs = await zones_needed(state.vdis)
@@ -165,7 +167,8 @@ class ClusterOverview(Overview):
             facts.census = await self._censuses.take(fresh=False) if worth_counting(members) else None
         problems = judge(facts)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
-        awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
+        awaited = [] if serving(facts.members) else down_nodes(facts.members)
+        awaited = [name for name in awaited if all(name != member.name for member in members)]
         names = HostNames(self._rows.hostnames(), [node.id.text for node in nodes])
         absent = missed(facts) or [(name, 0) for name in awaited]
         return ClusterState(

@@ -194,6 +194,11 @@ class SessionKeeper(ABC):
             self.state.alive = alive
 
     @property
+    def driver_name(self) -> str:
+        """See ``ClusterDriver.name``."""
+        return self._driver.name
+
+    @property
     def detection_s(self) -> float:
         """See ``ClusterDriver.detection_s``."""
         return self._driver.detection_s

@@ -24,9 +24,12 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
 from sheepdog.model import labels, trash
+from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
 from sheepdog.model.names import HTTP_USERS, is_object_store
+from sheepdog.model.plural import plural
+from sheepdog.model.policy import data_strips
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change
@@ -340,12 +343,25 @@ class Listing:
             "since": info.since, "size": visible_bytes(header, luks), "object": info.object_bytes,
             "redundancy": info.copies, "hyper": header.is_hypervolume, "unavailable": not header.create_time,
             "volume": self._settings.text(IDENTITY, header.name) or "",
-            "class": self._state.class_of(vdi.vid),
+            "class": self._state.class_of(vdi.vid), "warning": self._unwritable(header),
             "own": None if vdi.own is None else vdi.own * info.object_bytes,
             "shared": None if vdi.shared is None else vdi.shared * info.object_bytes,
             "encrypted": luks is not None, "locked": luks is not None and not self._keys.can_open(luks.mark, info.name),
             "settings": {subject: text for subject, text in texts.items() if text is not None},
         }  # fmt: skip
+
+    def _unwritable(self, header: InodeHeader) -> str:
+        """Why the present zones do not take the volume's writes; empty if they do."""
+        state, strict = self._state, ClusterFlag.STRICT in self._state.flags
+        needed = header.nr_copies if strict else data_strips(header.copy_policy) if header.copy_policy else 0
+        disk_class = state.class_of(header.vdi_id) if needed else ""
+        zones = (state.ring.of_class(disk_class) if disk_class else state.ring).zones
+        if zones >= needed:
+            return ""
+        return (
+            f"writes fail until there are {plural(needed, 'zone')}, and there {'is' if zones == 1 else 'are'} {zones} "
+            "now; start or add hosts, or choose less redundancy"
+        )
 
 
 def _in_all(lists: Sequence[Sequence[bytes]], prefix: bytes, start: bytes) -> Iterator[bytes]:

@@ -245,6 +245,7 @@ class LocalBackend:
         unrecorded: list[StoreError] = []
 
         def add() -> str:
+            self.identity.check_erasable(path)
             store.add_disk(path)
             self.identity.disk_added(_without_slashes(path))
             try:

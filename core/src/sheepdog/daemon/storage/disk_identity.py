@@ -25,14 +25,17 @@ from sheepdog.daemon.storage.identity_files import (
     read_host_file,
 )
 from sheepdog.daemon.storage.manifest import present_files
-from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.errors import ConfigError
+from sheepdog.daemon.storage.storedir import OWN_DIRECTORIES, StoreDirectory, contains
+from sheepdog.errors import ConfigError, StoreError
+from sheepdog.model.store_health import VOLATILE
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.toolkit.textfiles import write_text
 
 logger = logging.getLogger(__name__)
 
 PEERS_MAX = 8  # members that are told when this sheep refuses to start
+SEEN_MAX = 64  # members that the cluster driver may ask when this sheep has lost its base directory
 
 
 def peers_of(record: HostRecord) -> list[str]:
@@ -55,6 +58,7 @@ class FileIdentity(Identity):
         self._real_paths = {path: os.path.realpath(path) for path in found.paths}
         self._base_status = os.stat(config.base)
         self._host_file = read_host_file(config)
+        self.was_member = found.accepted or self._host_file is not None
         self._saved = False
         self._files = set[str]()
         self._labels_ahead = False  # of the base directory, which refuses disks that are two generations ahead
@@ -79,6 +83,13 @@ class FileIdentity(Identity):
                 self._remove_markers()
             self._write_host_file()
 
+    def check_erasable(self, path: str) -> None:
+        for own in filter(None, (self.base, self._config.file)):
+            if contains(path, own):
+                raise StoreError(f"{path} contains {own}, which the node needs, and a new disk is erased")
+        if contains(self.base, path) and os.path.relpath(os.path.realpath(path), self.base) in OWN_DIRECTORIES:
+            raise StoreError(f"{path} is a part of the base directory, and a new disk is erased")
+
     def disk_added(self, path: str) -> None:
         with self._lock:
             self._disks[path] = new_disk(path, plugged=path not in self._config.disks)
@@ -99,6 +110,16 @@ class FileIdentity(Identity):
                 if not disk.out and not os.path.exists(os.path.join(path, LABEL_FILE)):
                     self._disks[path] = new_disk(path, plugged=disk.plugged)
             self._store_disks()
+
+    def volatile(self) -> dict[str, str]:
+        kinds = {}
+        with suppress(OSError):
+            kinds = dict(linux.mounts())
+        mounts = {path: disk.mount for path, disk in self._disks.copy().items() if not disk.out}
+        if not self._config.gateway or self._config.witness:
+            mounts = {self.base: self.mount} | {path: its for path, its in mounts.items() if its != self.mount}
+        found = {path: kinds[mount] for path, mount in mounts.items() if kinds.get(mount) in VOLATILE}
+        return {path.encode(errors="replace").decode(): kind for path, kind in found.items()}  # CBOR needs UTF-8
 
     def may_return(self, path: str) -> bool:
         disk = self._disks.get(path)
@@ -156,7 +177,8 @@ class FileIdentity(Identity):
 
     def _write_host_file(self) -> None:
         path = host_file_path(self._config)
-        wanted = HostFile(self.base, self.record.address, " ".join(peers_of(self.record)))
+        seen = list(self.record.seen)[-SEEN_MAX:]  # those that have joined last
+        wanted = HostFile(self.base, self.record.address, " ".join(peers_of(self.record)), " ".join(sorted(seen)))
         if path is None or self._config.gateway or wanted == self._host_file:
             return
         self._host_file = wanted

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple
 
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.storage.storedir import FILE_MODE
+from sheepdog.model.inert import inert
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import open_or_replace, sync_directory
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
@@ -21,6 +24,8 @@ from sheepdog.toolkit.filestore.io import write_all
 # Every label has the same length, far below a sector: an update in place is atomic and needs no free space.
 _LABEL = re.compile(rb"sheepdog disk ([0-9a-f]{32}) generation ([0-9]{20})\n")
 _LABEL_BYTES_MAX = 512
+_OURS = re.compile(r"(([0-9a-f]{2}|meta)/)?[0-9a-f]{16}[\w.]*|\.stale|packs|sheepdog[.-]\w+|[\w.]+\.tmp")
+NAMED_MAX = 3
 
 
 class Label(NamedTuple):
@@ -91,6 +96,30 @@ def is_empty(path: str) -> bool:
         if set(files) - {LABEL_FILE, ACCEPT_FILE}:
             return False
     return True
+
+
+def some_files(path: str, *, foreign: bool = False) -> str:
+    """Names a few of the files in a directory, at any depth, for a message. Empty if there are none.
+
+    :param foreign: only those that are not where a built-in store would put them.
+    :raises OSError: the directory exists and cannot be listed.
+    """
+    found = list(islice(_files(path, foreign=foreign), NAMED_MAX + 1))
+    return ", ".join([*map(inert, found[:NAMED_MAX]), *["and more"] * (len(found) > NAMED_MAX)])
+
+
+def _files(path: str, *, foreign: bool) -> Iterator[str]:
+    waiting = [""] if os.path.isdir(path) else []
+    while waiting:
+        with os.scandir(os.path.join(path, directory := waiting.pop())) as entries:
+            for entry in entries:
+                name = os.path.join(directory, entry.name)
+                if name in ("lost+found", ACCEPT_FILE) or (foreign and _OURS.fullmatch(name)):
+                    continue
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(name)
+                else:
+                    yield name
 
 
 def mount_point(real_path: str) -> str:

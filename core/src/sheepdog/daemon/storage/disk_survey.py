@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import os
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, is_unmounted
-from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, read_label
+from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, read_label, some_files
 from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord, read_host_file, read_identity
 from sheepdog.daemon.storage.storedir import NO_DISK, StoreDirectory
 from sheepdog.errors import ConfigError
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 DROP_FILE = "sheepdog-drop-disks"  # in the base directory: start without the disks that would be refused
@@ -39,6 +41,7 @@ class Survey:
     accepted: bool = False
     disks: dict[str, DiskRecord] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
     disks_moved: bool = False
     disk_lost: bool = False
     disk_outdated: bool = False
@@ -77,6 +80,7 @@ def survey(config: SheepConfig) -> Survey:
     else:
         if not ctime and not found.accepted:
             _refuse_lost_base(config)
+            _note_foreign_files(config, found)
         found.disks = {path: new_disk(path) for path in config.disks}
     return found
 
@@ -104,6 +108,26 @@ def _refuse_lost_base(config: SheepConfig) -> None:
                 f"the disk {path} contains objects, but the base directory {base} is empty or missing. Mount the base "
                 f"directory, or put back the right disk. To start as a new host, which erases the disks: {accept}"
             )
+
+
+def _note_foreign_files(config: SheepConfig, found: Survey) -> None:
+    """A new node erases its disks when it joins or the cluster is formatted.
+
+    The original does that too, so a classic command line gets only a warning. The files of other stores are unknown.
+    """
+    if config.store not in (None, PACKS_STORE, *CLASSIC_STORES):
+        return
+    for path in config.disks:
+        with suppress(OSError):  # the store reports a disk that cannot be read
+            if not (names := some_files(path, foreign=True)):
+                continue
+            text = f"the disk {path} contains files that Sheepdog did not write ({names}), and a new node erases it"
+            if config.file is not None:
+                raise DirectoryRefused(
+                    f"{text}. Move them away, or name a subdirectory as the disk. To erase them: "
+                    f"mkdir -p {config.base} && touch {config.base}/{ACCEPT_FILE}"
+                )
+            found.warnings.append(f"{text} when it joins or the cluster is formatted")
 
 
 class _Comparison:

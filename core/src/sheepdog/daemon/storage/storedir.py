@@ -43,6 +43,7 @@ logger = logging.getLogger(__name__)
 _METADATA = "metadata"
 DIRECTORY_MODE = 0o770
 FILE_MODE = 0o660
+OWN_DIRECTORIES = ("epoch", "copies", "sums", "raft")  # in a base directory
 DEFAULT_PATH = "/tmp"
 
 NO_DISK = "There isn't any available disk!"
@@ -100,6 +101,11 @@ def is_base(path: str) -> bool:
     return os.path.exists(os.path.join(path, "config")) and os.path.exists(os.path.join(path, "epoch"))
 
 
+def contains(directory: str, path: str) -> bool:
+    """Whether erasing the directory would erase ``path``, or is the same. Neither needs to exist."""
+    return f"{os.path.realpath(path)}/".startswith(f"{os.path.realpath(directory).rstrip('/')}/")
+
+
 def usable_disks(disks: Sequence[str], base: str) -> tuple[str, ...]:
     """The object directories that exist now, in the order given; the others were logged and dropped.
 
@@ -116,6 +122,10 @@ def usable_disks(disks: Sequence[str], base: str) -> tuple[str, ...]:
             continue
         if real == real_base or is_base(path):
             raise ConfigError(f"{path} is meta-store, abort")
+        if contains(path, base) and not is_base(base):  # a node that has run in this way keeps running
+            raise ConfigError(
+                f"the disk {path} contains the base directory, and would be erased with it; separate them"
+            )
         try:
             create_directory(path)
         except ConfigError as error:
