@@ -36,6 +36,10 @@ sheep \\- storage daemon of Sheepdog
 .RI [ OPTION ]...
 .I TOKEN
 .br
+.B sheep readdress
+.RI [ OPTION ]...
+.IR NEW " | " OLD = NEW ...
+.br
 .B sheep leave
 .RI [ OPTION ]...
 .SH DESCRIPTION
@@ -48,7 +52,9 @@ creates a new cluster on a host, and
 .B sheep join
 adds a host to an existing cluster. Both write the configuration and start the sheep.
 .B sheep leave
-undoes that on a host that was removed from its cluster. With
+undoes that on a host that was removed from its cluster, and
+.B sheep readdress
+moves a host to a new address. With
 .B \\-\\-help
 they list their options. To use a directory with such a name, write
 .IR ./init .

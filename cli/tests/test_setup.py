@@ -346,8 +346,10 @@ def test_gateway(host) -> None:
     assert driver.shared(settings.cluster) == "raft:10.0.0.1:7100"
 
 
-@pytest.mark.parametrize(("filesystem", "warns"), [("btrfs", True), ("zfs", True), ("ext4", False)])
-def test_copy_on_write_file_systems(monkeypatch, capsys, filesystem, warns) -> None:
+@pytest.mark.parametrize(
+    ("filesystem", "warns"), [("btrfs", True), ("zfs", True), ("tmpfs", True), ("overlay", True), ("ext4", False)]
+)
+def test_unsuitable_file_systems(monkeypatch, capsys, filesystem, warns) -> None:
     """The summary warns of them, and names the disk."""
     monkeypatch.setattr("sheepdog_cli.sheep.setup.host.filesystem_of", lambda _: filesystem)
 

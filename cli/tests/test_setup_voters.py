@@ -11,8 +11,9 @@ import pytest
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.electorate import Electorate
+from sheepdog.model.policy import CopyPolicy
 from sheepdog_cli.dog.session import Quit
-from sheepdog_cli.sheep.setup import command, files, host, sheep, voters
+from sheepdog_cli.sheep.setup import command, files, host, sheep, voters, zones
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.token import Token
 
@@ -86,6 +87,7 @@ class BusyCluster:
         self.admitted_s = 0.0  # until then the joining sheep lists no members
         self.silent_until_s = 0.0  # the second host does not answer until then
         self.refusals = 0
+        self.zones, self.default, self.used = (1, 2, 3), "3", ()
         self.ignores_changes = False
         self.voters = RAFT[:1]
         self.address, self.nodes = SHEEP[2], ()
@@ -96,7 +98,9 @@ class BusyCluster:
     def load_nodes(self) -> None:
         ids = [SimpleNamespace(host=address.partition(":")[0], port=7000) for address in SHEEP]
         self.nodes = [
-            SimpleNamespace(id=one, zone=zone) for zone, one in enumerate(ids) if self.now_s >= self.admitted_s
+            SimpleNamespace(id=one, zone=zone, vnodes=128)
+            for zone, one in zip(self.zones, ids, strict=True)
+            if self.now_s >= self.admitted_s
         ]
 
     def close(self) -> None:
@@ -119,11 +123,12 @@ class BusyCluster:
 @pytest.fixture
 def cluster(tmp_path, monkeypatch) -> BusyCluster:
     """The sheep of the third host runs, and ``sheep join`` has not finished there."""
-    made = BusyCluster()
+    made, parse = BusyCluster(), CopyPolicy.parse
     monkeypatch.setattr(sheep, "time", SimpleNamespace(monotonic=lambda: made.now_s, sleep=made.sleep))
     monkeypatch.setattr(sheep, "health", lambda _: {})
     monkeypatch.setattr(sheep, "driver", made.driver)
     monkeypatch.setattr(voters, "change", made.change)
+    monkeypatch.setattr(zones, "redundancies", lambda _: (parse(made.default), set(map(parse, made.used))))
     monkeypatch.setattr(host, "Session", lambda *_: made)
     monkeypatch.setenv("SHEEPDOG_CONFIG", str(tmp_path / "sheep.toml"))
     (tmp_path / "sheep.toml").write_text(Settings(f"raft:{RAFT[0]}", "127.0.0.3", 7000, str(tmp_path)).text("join"))
@@ -141,6 +146,18 @@ def test_join_waits(cluster: BusyCluster, capsys, trouble: dict) -> None:
 
     assert (join(), cluster.voters) == (0, RAFT)
     assert "The cluster has 3 hosts. It tolerates the failure of 1 host." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "placement", [{"zones": (1, 1, 1)}, {"default": "1"}, {"used": ("3", "1")}, {"default": "4:2"}], ids=str
+)
+def test_join_counts_the_zones(cluster: BusyCluster, capsys, placement: dict) -> None:
+    """Three voters promise nothing if some data would not survive the loss of a host."""
+    vars(cluster).update(placement)
+
+    assert join() == 0
+    said = capsys.readouterr().out
+    assert "does not survive the loss of a host" in said and "tolerates" not in said
 
 
 @pytest.mark.parametrize(

@@ -35,6 +35,7 @@ from sheepdog_cli.dog.vdi.options import Copies, Labels, OptionalName, OptionalN
 from sheepdog_cli.dog.vdi.selection import chosen as chosen_volumes
 from sheepdog_cli.dog.vdi.selection import wanted as wanted_labels
 from sheepdog_cli.reach import certificate_path, opener
+from sheepdog_cli.service_user import give_to_service
 from sheepdog_cli.sizes import format_size, parse_decimal
 
 __all__ = [
@@ -80,6 +81,7 @@ __all__ = [
     "fail",
     "format_redundancy",
     "format_size",
+    "give_to_service",
     "local_endpoint",
     "misuse",
     "name_bytes",

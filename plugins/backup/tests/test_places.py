@@ -1,5 +1,6 @@
 """What is written to a place: in which form, for whose eyes, and what is noticed when it changes."""
 
+import os
 import random
 
 import obstore
@@ -251,3 +252,16 @@ def test_server_that_refuses_conditions(monkeypatch):
 
     assert place.create("config", b"other") is False
     assert open_vault(place, None).identity == vault.identity
+
+
+@pytest.mark.parametrize(("root", "file"), [(0o755, 0o600), (0o750, 0o640), (0o2775, 0o660)], ids=oct)
+def test_files_are_private(tmp_path, root, file):
+    """Other users read nothing in a directory that existed, and what root writes belongs to its owner."""
+    owner = 65534 if os.geteuid() == 0 else os.geteuid()
+    os.chown(tmp_path, owner, -1)
+    tmp_path.chmod(root)
+
+    open_place(str(tmp_path), create=True).write("pieces/ab/cd", b"a guest's data")
+
+    assert (tmp_path / "pieces/ab/cd").stat().st_mode & 0o777 == file
+    assert {(path.stat().st_uid, path.stat().st_mode & 0o007) for path in tmp_path.rglob("*")} == {(owner, 0)}

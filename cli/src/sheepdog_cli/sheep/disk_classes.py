@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
-
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.disk_classes import class_name
+from sheepdog_cli.typed_paths import absolute
 
 
 def named_class(text: str) -> tuple[str, str]:
@@ -16,4 +15,4 @@ def named_class(text: str) -> tuple[str, str]:
     directory, _, name = text.rpartition("=")
     if not name.strip():
         raise InvalidParameters(f"the disk class is missing in {text!r:.80}; write ssd or /disk1=ssd, for example")
-    return os.path.abspath(os.path.expanduser(directory.strip() or "/")), class_name(name)
+    return absolute(directory.strip() or "/"), class_name(name)

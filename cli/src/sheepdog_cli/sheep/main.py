@@ -10,12 +10,15 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, getopt
 from sheepdog_cli.sheep import config_file
 from sheepdog_cli.sheep.arguments import Arguments, Asked, Refused
+from sheepdog_cli.sheep.mistyped import refuse_command
 from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP, SETUP, TRY
+from sheepdog_cli.typed_paths import in_options
 
 
 class BadUsage(Exception):
@@ -35,7 +38,7 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
     :raises Done: help or version, said on stdout.
     """
     program = os.path.basename(argv[0])
-    arguments = Arguments()
+    arguments, typed = Arguments(), set()
     try:
         file = _config_file(program, argv[1:])
         if file is not None:
@@ -45,6 +48,9 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
                 arguments.paths.append(text)
             else:
                 arguments.take(option, text)
+                typed.add(text.partition(":")[0].lower() if option.name == "frontend" else option.name)
+        for word in arguments.paths[:1]:
+            refuse_command(word)
         arguments.check_directory()
     except GetoptError as error:
         sys.stderr.write(f"{error}\n")
@@ -61,7 +67,24 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
     except Asked as answer:
         sys.stdout.write(str(answer))
         raise Done from None
-    return arguments.config(), arguments.foreground
+    return _with_typed_paths(arguments.config(), typed), arguments.foreground
+
+
+def _with_typed_paths(config: SheepConfig, typed: set[str]) -> SheepConfig:
+    """Plugins read their options when the node has changed to its base directory.
+
+    :param typed: the options and front ends that the command line has.
+    """
+
+    def anchored(name: str, text: str) -> str:
+        return in_options(text, config.base) if name in typed else text
+
+    return replace(
+        config,
+        cluster=anchored("cluster", config.cluster),
+        transport=anchored("transport", config.transport),
+        front_ends=tuple(replace(one, options=anchored(one.name, one.options)) for one in config.front_ends),
+    )
 
 
 def _config_file(program: str, words: Sequence[str]) -> str | None:

@@ -6,6 +6,7 @@ from sheepdog import __version__
 from sheepdog_cli.getopt import Option
 
 COLUMN = 21  # two more than the longest name
+WIDTH = 80
 
 # In the order of the help text: alphabetical ignoring case, lower case before upper case of the same letter.
 OPTIONS = (
@@ -18,16 +19,16 @@ OPTIONS = (
     Option("i", "ioaddr", "LIST", "second network for traffic between sheep"),
     Option("j", "journal", "LIST", "enable the write journal"),
     Option("l", "log", "LIST", "log level, format, directory and destination"),
-    Option("n", "nosync", "", "do not flush writes to disk; a power loss can lose data"),
+    Option("n", "nosync", "", "do not flush writes; a power loss can lose data"),
     Option("p", "port", "PORT", "TCP port (default 7000)"),
     Option("P", "pidfile", "PATH", "write the process id to a file"),
     Option("r", "http", "LIST", "serve S3 and Swift objects over HTTP", repeats=True),
     Option("R", "recovery", "LIST", "throttle recovery"),
-    Option("u", "upgrade", "", "upgrade an older store layout, or print the steps to upgrade it"),
+    Option("u", "upgrade", "", "upgrade an older store, or print the steps for it"),
     Option("v", "version", "", "print the version"),
     Option("V", "vnodes", "NUMBER", "fixed number of virtual nodes"),
-    Option("w", "wq-threads", "LIST", "accepted for compatibility; the thread counts are only logged"),
-    Option("W", "wildcard-recovery", "", "query every node for objects during the first recovery"),
+    Option("w", "wq-threads", "LIST", "for compatibility; the counts are only logged"),
+    Option("W", "wildcard-recovery", "", "query every node for objects in the first recovery"),
     Option("x", "max-dynamic-threads", "NUMBER", "most worker threads to start"),
     Option("y", "myaddr", "ADDRESS", "address announced to other sheep"),
     Option("z", "zone", "NUMBER", "failure zone"),
@@ -87,6 +88,7 @@ ALL_OPTIONS = OPTIONS + EXTENSIONS
 SETUP = {
     "init": "creates a new cluster on this host; see 'sheep init --help'",
     "join": "adds this host to an existing cluster; see 'sheep join --help'",
+    "readdress": "moves this host to a new address; see 'sheep readdress --help'",
     "leave": "undoes 'sheep join' on a host that was removed; see 'sheep leave --help'",
 }
 """Commands, where they are the first word; a directory of that name is ``./init``."""
@@ -187,11 +189,23 @@ def help_text() -> str:
         "Usage: sheep [OPTION]... [PATH] (default: /tmp)",
         "Options:",
     ]
-    lines += [f"  -{option.letter}, --{option.name:<{COLUMN}}{option.help}" for option in OPTIONS]
-    lines += [f"      --{option.name:<{COLUMN}}{option.help}" for option in EXTENSIONS]
-    lines += ["", *(f"'sheep {verb}' {what}" for verb, what in SETUP.items())]
-    lines += ["", "Options that take lists print their keys when the list is missing, as in 'sheep -l'."]
+    lines += [option_line(option) for option in ALL_OPTIONS]
+    lines += ["", *(wrapped(f"'sheep {verb}' {what}", "    ") for verb, what in SETUP.items())]
+    lines += ["", wrapped("Options that take lists print their keys when the list is missing, as in 'sheep -l'.")]
     return "\n".join(lines) + "\n"
+
+
+def option_line(option: Option) -> str:
+    """The option and its description, in a help text."""
+    names = f"  {f'-{option.letter},' if option.letter else '   '} --{option.name:<{COLUMN}}"
+    return wrapped(names + option.help, " " * len(names))
+
+
+def wrapped(text: str, indent: str = "") -> str:
+    """A paragraph in lines that fit a terminal."""
+    from textwrap import fill
+
+    return fill(text, WIDTH, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
 
 
 def installed(kind: str) -> list[str]:

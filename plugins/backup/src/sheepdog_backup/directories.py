@@ -1,10 +1,15 @@
-"""Durable files in a directory. The library that reads them would write them without fsync."""
+"""Durable files in a directory. The library that reads them would write them without fsync.
+
+New files are private, and what root writes belongs to the owner of the repository. Its group has the access that it
+has to the repository's own directory, if that excludes other users or has the setgid bit.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
 import secrets
+import stat
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
@@ -30,11 +35,12 @@ class Directory:
         :param only: raises ``FileExistsError`` if there is one.
         """
         target, new = self._root / name, self._root / INCOMING / secrets.token_hex(8)
-        new.parent.mkdir(exist_ok=True)
+        self._make(new.parent)
         self._link(target.parent)
         existed = target.exists()
         try:
-            with new.open("wb") as file:
+            with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                self._share(file.fileno(), 0o666)
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
@@ -57,9 +63,29 @@ class Directory:
         """The directory exists, and so do its name and those above it after a power cut."""
         if directory not in self._linked:
             self._link(directory.parent)
-            directory.mkdir(exist_ok=True)
+            self._make(directory)
             sync_directory(directory.parent, if_supported=True)
             self._linked.add(directory)
+
+    def _make(self, directory: Path) -> None:
+        with suppress(FileExistsError):
+            directory.mkdir(0o700)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            try:
+                self._share(descriptor, 0o777 | stat.S_ISGID)
+            finally:
+                os.close(descriptor)
+
+    def _share(self, descriptor: int, mode: int) -> None:
+        """Gives a new file the owner and the access of the repository, within ``mode``."""
+        root = self._root.stat()
+        shared = root.st_mode & stat.S_IRWXG and (root.st_mode & stat.S_ISGID or not root.st_mode & stat.S_IRWXO)
+        with suppress(OSError):  # many network shares have neither owners nor modes
+            if os.geteuid() == 0 and root.st_uid:
+                os.fchown(descriptor, root.st_uid, root.st_gid)
+            if shared:
+                os.fchown(descriptor, -1, root.st_gid)
+                os.fchmod(descriptor, mode & (stat.S_IRWXU | root.st_mode & (stat.S_IRWXG | stat.S_ISGID)))
 
     def rely_on(self, name: str) -> None:
         """The next ``sync`` covers this file."""

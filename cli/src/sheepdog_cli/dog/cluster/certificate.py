@@ -35,6 +35,7 @@ from sheepdog_cli.dog.session import (
 )
 from sheepdog_cli.dog.vdi.options import VolumeNames
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME, beside_config, local_certificate
+from sheepdog_cli.service_user import give_to_service
 from sheepdog_cli.sizes import parse_decimal
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ def create_authority(path: OptionalFile = None) -> None:
     path = beside_config(AUTHORITY_NAME) if path is None else path
     _check_new(path)
     Authority.new().write(path)
+    give_to_service(path, if_in_its_directory=True)
     print(
         f"{path} is the certificate authority of a new cluster. Keep it secret: it grants full control of the cluster."
     )
@@ -177,6 +179,7 @@ def _issue(
     _check_new(path)
     names = [host.strip() for host in hosts.split(",") if host.strip()]
     write_text(path, _authority(authority).issue(identity, _days(days) or DAYS, names), mode=0o600)
+    give_to_service(path, if_in_its_directory=identity.role is not Role.NODE)
     _show([(path, None, None)], as_json=as_json)
 
 

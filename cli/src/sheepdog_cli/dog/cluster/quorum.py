@@ -76,8 +76,13 @@ def _ask(session: Session, node: str, command: commands.Quorum | commands.Restor
         raise ConfigError(f"{node} runs an older release; upgrade it first") from None
 
 
+def ask_quorum(session: Session, node: str) -> Answer | None:
+    """What a node knows of the members and the voters, in any state; ``None`` if it does not answer."""
+    return _ask(session, node, commands.Quorum())
+
+
 def _is_member(session: Session, node: str) -> bool:
-    return bool((_ask(session, node, commands.Quorum()) or {}).get("admitted"))
+    return bool((ask_quorum(session, node) or {}).get("admitted"))
 
 
 def _settled_survivors(session: Session) -> dict[str, Answer]:
@@ -94,14 +99,14 @@ def _settled_survivors(session: Session) -> dict[str, Answer]:
 
 def _survivors(session: Session) -> dict[str, Answer]:
     """The contacted node first, and then all others that the last epochs of those name, if they answer."""
-    first = _ask(session, session.address, commands.Quorum())
+    first = ask_quorum(session, session.address)
     if first is None:
         fail(f"The sheep at {session.address} does not answer. Start it, also if it cannot join.")
     found, asked = {first["node"]: first}, {first["node"]}
     while others := sorted({node for answer in found.values() for node in answer["members"]} - asked):
         asked.update(others)
         with ThreadPoolExecutor(SIDE_BY_SIDE) as threads:
-            answers = list(threads.map(lambda node: _ask(session, node, commands.Quorum()), others))
+            answers = list(threads.map(lambda node: ask_quorum(session, node), others))
         found |= {node: answer for node, answer in zip(others, answers, strict=True) if answer}
     return found
 
@@ -141,7 +146,7 @@ def _await_members(session: Session, survivors: Iterable[str]) -> list[Answer]:
     sys.stdout.flush()
     end = time.monotonic() + JOIN_S
     while True:
-        answers = {node: _ask(session, node, commands.Quorum()) or {} for node in survivors}
+        answers = {node: ask_quorum(session, node) or {} for node in survivors}
         absent = [node for node, answer in answers.items() if not answer.get("admitted")]
         if not absent and not any(answer["exchanging"] for answer in answers.values()):
             return list(answers.values())

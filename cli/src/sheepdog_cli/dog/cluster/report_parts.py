@@ -14,12 +14,12 @@ from functools import partial
 from importlib.metadata import distributions
 from typing import Any
 
-from sheepdog_cli.dog.cluster.ask_members import ask_members, ask_running_cluster
+from sheepdog_cli.devices import SYSTEMD_RUNS
+from sheepdog_cli.dog.cluster.ask_members import ask_awaited, ask_members
 from sheepdog_cli.dog.overview import version
 from sheepdog_cli.dog.session import Quit, Session
 from sheepdog_cli.places import store_path
 from sheepdog_cli.reach import with_timeout
-from sheepdog_cli.sheep.setup.service import SYSTEMD_RUNS
 
 LOG_BYTES_MAX = 4 << 20  # of the end of each log
 JOURNAL_LINES = 2000
@@ -130,6 +130,5 @@ def _members(session: Session, timeout_s: float) -> str:
             impatient.load_nodes()
         except Quit:
             raise Missing(f"the sheep at {session.address} does not answer; try another host with -a") from None
-        members = ask_members(impatient)
-        members += ask_running_cluster(impatient, members)
+        members = ask_awaited(impatient, ask_members(impatient))
     return as_json({one.name: one.health or {"silent": one.why or "it does not answer"} for one in members})

@@ -15,6 +15,7 @@ from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.schedules import AtTime, Every, SkipMissed
 from sheepdog_cli.dog.session import Session, Usage, misuse
 from sheepdog_cli.dog.suggestions import one_of
+from sheepdog_cli.typed_paths import in_command
 
 app = Typer()
 
@@ -45,5 +46,5 @@ def schedule(
         misuse("Please specify --every: " + EVERY_HINT)
     if command.startswith("dog "):
         misuse(f"Please omit 'dog': {shlex.quote(command.removeprefix('dog ').strip())}")
-    made = cluster(session).schedule_command(api_name(name), command, every=every, at=at, skip_missed=skip)
+    made = cluster(session).schedule_command(api_name(name), in_command(command), every=every, at=at, skip_missed=skip)
     schedules.announce(made, verbose=verbose)

@@ -15,8 +15,10 @@ from sheepdog.model.node import Node
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.node import plugging
 from sheepdog_cli.dog.node.health import getting, health
 from sheepdog_cli.dog.node.info import percent
+from sheepdog_cli.dog.node.plugging import disk_path
 from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
 from sheepdog_cli.dog.session import Session, complain, describe, fail, name_text
@@ -88,18 +90,19 @@ def plug(
         str | None,
         Option("--class", metavar="class", parser=parse_class, help="class of the disks (default: detected)"),
     ] = None,
+    erase: Annotated[bool, Option("--erase", help="format blank devices and purge directories without asking")] = False,
 ) -> None:
-    """Add disks."""
+    """Add disks: directories, or blank devices of this host."""
     if disk_class is not None and "disk_classes" not in health(session, None):
         fail("This sheep runs a release without disk classes; upgrade it, or omit --class")
-    if not force:
-        confirm_banner("Caution! The directories to be plugged will be purged.")
-    _change(session, Op.MD_PLUG, disks, b"" if disk_class is None else (disk_class or ANY).encode())
+    paths = plugging.prepare([disk_path(session.host, one) for one in disks.split(",")], session.host, force, erase)
+    _change(session, Op.MD_PLUG, ",".join(paths), b"" if disk_class is None else (disk_class or ANY).encode())
 
 
 @app.command("unplug")
 def unplug(session: Session, disks: Disks, force: Force = False) -> None:
     """Remove disks."""
+    disks = ",".join(plugging.mounted_at(disk_path(session.host, one), session.host) for one in disks.split(","))
     if not force:
         confirm_banner("Caution! Recovery will be triggered after unplugging.")
     _change(session, Op.MD_UNPLUG, disks)

@@ -21,6 +21,7 @@ from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.names import shown_names
+from sheepdog_cli.dog.node.plugging import disk_path, mounted_at
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
@@ -78,6 +79,8 @@ def drain(
 ) -> None:
     """Move all data off a host or one of its disks, keeping the full redundancy."""
     cluster, address = management.cluster(session), _address(session, host)
+    if disk is not None:
+        disk = mounted_at(disk_path(split_host(address)[0], disk), split_host(address)[0])
     what = host if disk is None else f"the disk {disk} of {host}"
     if dry_run:
         if cancel:

@@ -6,27 +6,51 @@ import errno
 import fcntl
 import ipaddress
 import os
+import re
 import socket
 import struct
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError
+from sheepdog.model.hosts import host_of
 from sheepdog_cli.places import host_address
 
 _ADDRESS_OF_INTERFACE = 0x8915  # SIOCGIFADDR
+_LOCAL_ROUTE = re.compile(r"-- ([0-9.]+)\n(?: +/.*\n)*? +/32 host LOCAL")
+CONNECT_S = 3.0
 
 
 def own_addresses() -> list[str]:
-    """Where others may reach this host: the IPv4 address of each interface; IPv6 ones only if there is none."""
+    """Every address at which other hosts may reach this one, also on ``lo``, where routed networks put them."""
+    found = [*_first_addresses(), *_own_ipv4(), *_own_ipv6()]
+    return list(dict.fromkeys(one for one in found if not _is_loopback(one)))
+
+
+def usual_address(own: Sequence[str]) -> str | None:
+    """Of ``own_addresses``, the only one, or the first IPv4 address of the only interface that has one."""
+    first = own if len(own) == 1 else [one for one in _first_addresses() if one in own and not _is_loopback(one)]
+    return first[0] if len(first) == 1 else None
+
+
+def _own_ipv4() -> list[str]:
+    try:
+        with open("/proc/net/fib_trie", encoding="ascii") as routes:
+            return _LOCAL_ROUTE.findall(routes.read())
+    except OSError:
+        return []
+
+
+def _first_addresses() -> list[str]:
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # an interface without an IPv4 address
                 answer = fcntl.ioctl(probe, _ADDRESS_OF_INTERFACE, struct.pack("16s240x", name.encode()[:15]))
                 found.append(socket.inet_ntoa(answer[20:24]))
-    found = found if any(not _is_loopback(one) for one in found) else _own_ipv6()
-    return list(dict.fromkeys(one for one in found if not _is_loopback(one)))
+    return found
 
 
 def _own_ipv6() -> list[str]:
@@ -70,6 +94,11 @@ def take_address(text: str) -> str:
     return address
 
 
+def is_own(address: str) -> bool:
+    """Whether the IP address is one of this host."""
+    return not _why_not(address, 0)
+
+
 def _why_not(address: str, port: int) -> int:
     """The error number of an attempt to listen there; 0 if that is possible."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
@@ -96,3 +125,18 @@ def check_free(address: str, port: int, way_out: str) -> None:
 def free_port(address: str, first: int) -> int:
     """The first free one from there on."""
     return next(port for port in range(first, 1 << 16) if not _why_not(address, port))
+
+
+def unreachable(addresses: Sequence[str]) -> dict[str, str]:
+    """Those of the ``HOST:PORT`` that accept no connection, each with a phrase that says so."""
+
+    def why(address: str) -> str:
+        host, port = host_of(address), int(address.rpartition(":")[2])
+        try:
+            socket.create_connection((host, port), CONNECT_S).close()
+        except OSError as error:
+            return f"the TCP port {port} of {host} ({error.strerror or 'no answer'})"
+        return ""
+
+    with ThreadPoolExecutor(len(addresses) or 1) as threads:
+        return {address: text for address, text in zip(addresses, threads.map(why, addresses), strict=True) if text}

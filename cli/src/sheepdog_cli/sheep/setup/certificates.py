@@ -17,6 +17,7 @@ from sheepdog.toolkit import linux
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.reach import VARIABLE
+from sheepdog_cli.service_user import give_to_service
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.pki.authority import Authority
@@ -46,6 +47,15 @@ def of_token(secret: bytes) -> Authority:
     return Authority.of_secret(secret)
 
 
+def check(config: str, authority: Authority | None) -> None:
+    """:raises ConfigError: another authority than this one is beside the configuration."""
+    ours = os.path.join(os.path.dirname(config), AUTHORITY_NAME)
+    if os.path.exists(ours) and (authority is None or read(config).secret != authority.secret):
+        raise ConfigError(
+            f"{ours} is the certificate authority of another cluster; remove it if it is no longer needed"
+        )
+
+
 def store(config: str, authority: Authority, *, replace: bool = False) -> str:
     """Authority and certificate are beside the configuration; returns its ``transport``.
 
@@ -53,18 +63,14 @@ def store(config: str, authority: Authority, *, replace: bool = False) -> str:
     :raises ConfigError: they cannot be written, or belong to another cluster.
     """
     directory = os.path.dirname(config)
-    if "," in directory:
-        raise ConfigError(
-            f"certificates cannot be stored in {directory}: the path contains a comma, which separates options"
-        )
     ours, certificate = os.path.join(directory, AUTHORITY_NAME), os.path.join(directory, NODE_NAME)
     if replace or not os.path.exists(ours):
         authority.write(ours)
-    elif read(config).secret != authority.secret:
-        raise ConfigError(
-            f"{ours} is the certificate authority of another cluster; remove it if it is no longer needed"
-        )
+    else:
+        check(config, authority)
     write_text(certificate, authority.issue(Identity(Role.NODE, socket.gethostname()[:NAME_MAX])), mode=PRIVATE)
+    for path in (ours, certificate):
+        give_to_service(path, if_in_its_directory=True)
     return f"{TLS}:cert={certificate},renew={ours}"
 
 

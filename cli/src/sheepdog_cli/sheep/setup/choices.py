@@ -10,13 +10,16 @@ from typing import TypeVar
 from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import ANY
+from sheepdog_cli.devices import Device, examine, is_device
 from sheepdog_cli.places import store_path
 from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import installed
-from sheepdog_cli.sheep.setup.addresses import check_free, free_port, own_addresses, take_address
+from sheepdog_cli.sheep.setup.addresses import check_free, free_port, own_addresses, take_address, usual_address
+from sheepdog_cli.sheep.setup.directories import check_creatable, check_no_member
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.questions import Questions
 from sheepdog_cli.sizes import parse_decimal
+from sheepdog_cli.typed_paths import absolute
 
 NBD_HOST, NBD_PORT = "127.0.0.1", 10809
 U32_MAX = (1 << 32) - 1
@@ -25,12 +28,16 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Given:
-    """The options of the command line; a missing one is not in ``values``."""
+    """The options of the command line; a missing one is not in ``values``.
+
+    :param devices: those among the disks; ``choose`` finds them.
+    """
 
     values: dict[str, str] = field(default_factory=dict)
     disks: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
     disk_classes: list[str] = field(default_factory=list)
+    devices: list[Device] = field(default_factory=list)
 
     def number(self, name: str, least: int, most: int) -> int | None:
         """:raises ConfigError: it is given, and none."""
@@ -73,26 +80,36 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     nvme = _nvme(given, address, ports)
     nbd = f"{NBD_HOST}:{free_port(NBD_HOST, NBD_PORT)}" if "nbd" in installed("frontend") else None
     if processes:
-        first, *others = (_directory(disk) for disk in _disks(given.disks))
-        classes = _classes(given, [first, *others])
+        first, *others = take_disks(given, given.disks, store_path())
+        classes = take_classes(given, [first, *others])
         return Settings("", address, port, first, tuple(others), zone, nbd, processes=True, nvme=nvme, classes=classes)
     directory = given.or_ask("directory", questions, "Directory for the data", store_path(), _directory)
     if witness:
         return Settings("", address, port, directory, zone=zone, witness=True)
-    further = _disks(given.disks)
+    further = take_disks(given, given.disks, directory)
     if not gateway and not given.disks and "directory" not in given.values:
-        question = "Directories of additional disks for objects, separated by spaces (none)"
-        further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
-    classes = _classes(given, further or [directory])
+        question = "Data disks, as blank devices or empty directories, separated by spaces (none)"
+        further = questions.answer(question, "", lambda text: take_disks(given, text.split(), directory), "--disk")
+    classes = take_classes(given, further or [directory])
     return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme, classes=classes)
 
 
-def _classes(given: Given, disks: Sequence[str]) -> tuple[str, ...]:
+def check_raft_port(settings: Settings, port: int, way_out: str) -> None:
+    """:raises ConfigError: another program has the port, or the host's own sheep would."""
+    firsts = [settings.port, *([int(settings.nvme.rpartition(":")[2])] if settings.nvme else [])]
+    if any(first <= port < first + len(settings.bases) for first in firsts):
+        raise ConfigError(f"Raft and the sheep cannot both use the port {port}; {way_out}")
+    check_free(settings.address, port, way_out)
+
+
+def take_classes(given: Given, disks: Sequence[str]) -> tuple[str, ...]:
     """The values of ``disk-class`` in the configuration."""
     try:
         named = dict(map(named_class, given.disk_classes))
     except InvalidParameters as error:
         raise ConfigError(f"invalid --disk-class: {error}") from None
+    mounted = {device.path: device.mount_point for device in given.devices}
+    named = {mounted.get(os.path.realpath(place), place): name for place, name in named.items()}
     for place in named.keys() - {"/"}:
         if not any(f"{disk}/".startswith(f"{place}/") for disk in disks):
             raise ConfigError(f"--disk-class names {place}, but the disks are {', '.join(disks)}")
@@ -117,38 +134,50 @@ def _address(given: Given, questions: Questions, towards: str | None) -> str:
     if "address" in given.values:
         return take_address(given.values["address"])
     own = own_addresses()
-    default = towards or (own[0] if len(own) == 1 else None)
+    default = towards or usual_address(own)
     question = "Address of this host on the storage network"
     if default is None and not own:
         raise ConfigError("this host has only a loopback address; for a single-host trial, use --address 127.0.0.1")
-    if default is None:
+    if len(own) > 1:
         question += f" ({', '.join(own)})"
     return questions.answer(question, default, take_address, "--address")
 
 
 def _directory(text: str) -> str:
     """:raises ConfigError: it cannot be the directory of a sheep, or is that of one already."""
-    path = _path(text)
-    if os.path.isdir(f"{path}/epoch") and os.listdir(f"{path}/epoch"):
-        raise ConfigError(f"{path} contains the data of a former cluster member; choose another directory or remove it")
+    path = take_path(text)
+    if is_device(path):
+        raise ConfigError(f"{path} is a device; name it with --disk")
+    check_creatable(path)
+    check_no_member(path)
     return path
 
 
-def _disks(texts: Sequence[str]) -> tuple[str, ...]:
-    """:raises ConfigError: one cannot be used; a disk that is not mounted must not fill the one below."""
-    disks = tuple(map(_path, texts))
+def take_disks(given: Given, texts: Sequence[str], base: str) -> tuple[str, ...]:
+    """The directories of the disks. For a device that is its mount point, and ``given`` gets the device.
+
+    :raises ConfigError: one cannot be used; a disk that is not mounted must not fill the one below.
+    """
+    disks = [os.path.realpath(path) if is_device(path) else path for path in map(take_path, texts)]
     for disk in disks:
+        if disk.startswith("/dev/") and not (is_device(disk) or disk.startswith("/dev/shm/")):
+            raise ConfigError(f"there is no block device {disk}; 'lsblk' lists those of this host")
+        if os.path.lexists(disk) and not (os.path.isdir(disk) or is_device(disk)):
+            raise ConfigError(f"the disk {disk} is neither a directory nor a block device; correct --disk")
         if not os.path.isdir(os.path.dirname(disk)):
             raise ConfigError(f"there is no directory {os.path.dirname(disk)} for the disk {disk}; is it mounted?")
         if disks.count(disk) > 1:
             raise ConfigError(f"the disk {disk} is named twice")
-    return disks
+    given.devices = [examine(disk, base) for disk in disks if is_device(disk)]
+    mounted = {device.path: device.mount_point for device in given.devices}
+    return tuple(mounted.get(disk, disk) for disk in disks)
 
 
-def _path(text: str) -> str:
-    if not text or "," in text or not text.isprintable():
+def take_path(text: str) -> str:
+    """:raises ConfigError: a configuration cannot name it."""
+    if not text or "," in (path := absolute(text)) or not path.isprintable():
         raise ConfigError(
             f"{text!r} cannot be the directory of a sheep: the name is empty, or contains a comma or a control "
             "character"
         )
-    return os.path.abspath(os.path.expanduser(text))
+    return path

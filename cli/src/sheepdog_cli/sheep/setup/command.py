@@ -1,4 +1,4 @@
-"""The command lines ``sheep init``, ``sheep join`` and ``sheep leave``."""
+"""The command lines ``sheep init``, ``sheep join``, ``sheep readdress`` and ``sheep leave``."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, Quit
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
 from sheepdog_cli.places import config_path, store_path
+from sheepdog_cli.sheep.options import option_line, wrapped
 from sheepdog_cli.sheep.setup.choices import Given
-
-COLUMN = 22
 
 _HOST = (
     Option("", "address", "ADDRESS", "address on the storage network; the sheep listens only on this address"),
     Option("", "directory", "DIRECTORY", "data directory"),
-    Option("", "disk", "DIRECTORY", "store objects on this disk instead of in the data directory; may be repeated"),
+    Option("", "disk", "DISK", "store objects on this blank device, or in this empty directory; may be repeated"),
+    Option("", "erase", "", "format the blank devices, and delete the files in the directories, that --disk names"),
     Option("", "disk-class", "[DIR=]CLASS", "class of all disks, or of DIR (default: detected); may be repeated"),
     Option("", "processes", "", "run one sheep process per --disk, on consecutive ports from --port"),
     Option("", "port", "PORT", "TCP port of the sheep (default 7000)"),
@@ -26,11 +26,14 @@ _HOST = (
     Option("", "nbd-group", "GROUP", "group that may use the NBD socket (default for a system service: sheepdog-nbd)"),
     Option("", "nvme", "PORT", "also serve volumes by NVMe over TCP, on this port of the address (usually 4420)"),
     Option("", "no-service", "", "start the sheep in the background instead of as a systemd service"),
-    Option("", "yes", "", "accept the defaults without prompting"),
+    Option("", "yes", "", "accept the defaults without prompting; this does not imply --erase"),
 )
 _CLUSTER = (
     Option("", "driver", "DRIVER", "cluster driver: raft[:PORT] (default), or another driver as for 'sheep -c'"),
     Option("", "copies", "NUMBER", "number of replicas (default 3), or DATA:PARITY for erasure coding"),
+    Option(
+        "", "store", "NAME", "store plugin: packs (default), another thin one, or plain or tree for a classic cluster"
+    ),
     Option("", "trash", "TIME", "keep deleted volumes restorable for this long, such as 7d (default: off)"),
     Option("", "no-tls", "", "do not authenticate or encrypt the traffic between hosts"),
     Option("", "local-access", "MODE", "socket: guarded by file permissions; loopback: open to all local users"),
@@ -47,6 +50,7 @@ _LEAVE = (
 OPTIONS = {
     "init": (*_HOST, *_CLUSTER, _HELP),
     "join": (*_HOST, _GATEWAY, _WITNESS, _NEW_KEYS, _HELP),
+    "readdress": (_LEAVE[0], _HELP),
     "leave": (*_LEAVE, _HELP),
 }
 
@@ -61,6 +65,12 @@ Adds this host to the cluster that TOKEN identifies. 'sheep init' prints the tok
 member prints it again. The token grants read and write access to every volume. If TOKEN is -, it is read from stdin,
 which keeps it out of the process list.
 """,
+    "readdress": """\
+Usage: sheep readdress [OPTION]... NEW | OLD=NEW...
+Moves this host to its new IP address: its configuration, its certificate and its Raft vote. It restarts the sheep, and
+waits until the cluster has placed the data for the new address. If the old addresses do not work any more, run the
+command on every host, with the same OLD=NEW for all hosts that have moved. The cluster starts when the last one has.
+""",
     "leave": """\
 Usage: sheep leave [OPTION]...
 Undoes 'sheep init' or 'sheep join' after 'dog node remove' has taken this host out of its cluster. It removes the
@@ -71,14 +81,10 @@ service, the configuration and the cluster's secrets, and keeps the data directo
 
 def help_text(verb: str) -> str:
     """What ``sheep VERB --help`` prints."""
-    lines = [f"      --{option.name:<{COLUMN}}{option.help}" for option in OPTIONS[verb] if not option.letter]
-    lines.append(f"  -h, --{_HELP.name:<{COLUMN}}{_HELP.help}")
+    usage, _, what = _WHAT[verb].partition("\n")
     defaults = f"By default the configuration is in {config_path()} and the data in {store_path()}."
-    return (
-        f"{_WHAT[verb]}\n"
-        + "\n".join(lines)
-        + f"\n\nOn a terminal, the command prompts for missing values.\n{defaults}\n"
-    )
+    prompts = "" if verb == "readdress" else "On a terminal, the command prompts for missing values. "
+    return "\n".join([usage, wrapped(what), "", *map(option_line, OPTIONS[verb]), "", wrapped(prompts + defaults), ""])
 
 
 def _check_meant(name: str) -> None:
@@ -118,7 +124,7 @@ def main(words: Sequence[str]) -> int:
     try:
         _check_meant(verb)
         _run(verb)(given, rest)
-    except ConfigError as error:
+    except SheepdogError as error:
         sys.stdout.flush()
         sys.stderr.write(f"sheep {verb}: {error}\n")
         return EXIT_FAILURE
@@ -136,6 +142,10 @@ def _run(verb: str) -> Callable[[Given, Sequence[str]], None]:
         from sheepdog_cli.sheep.setup.first import init
 
         return init
+    if verb == "readdress":
+        from sheepdog_cli.sheep.setup.readdress import readdress
+
+        return readdress
     if verb == "leave":
         from sheepdog_cli.sheep.setup.leave import leave
 

@@ -72,3 +72,8 @@ def joining(spec: str, address: str, secret_file: str, *, may_vote: bool = True)
 def port_of(spec: str) -> int:
     """Where the sheep of a host that ``joining`` made answers the others."""
     return int(split_options(spec.partition(":")[2])[0].text.rpartition(":")[2])
+
+
+def peers(spec: str) -> list[str]:
+    """The Raft addresses that the spec lists."""
+    return [part.text for part in split_options(spec.partition(":")[2]) if part.value is None]

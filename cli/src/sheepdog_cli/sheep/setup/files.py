@@ -52,6 +52,11 @@ class Settings:
     witness: bool = False
 
     @property
+    def bases(self) -> tuple[str, ...]:
+        """The base directory of each sheep of the host."""
+        return (self.directory, *self.disks) if self.processes else (self.directory,)
+
+    @property
     def encrypts(self) -> bool:
         """It shows other hosts a certificate."""
         return (self.transport or "").partition(":")[0].strip().lower() == "tls"
@@ -90,14 +95,13 @@ class Settings:
             "disks": None if self.processes else list(self.disks) or None,
             "disk-class": list(self.classes) or None,
         }
-        lines = [f"{_UNFINISHED}{unfinished}", _HEAD] if unfinished else [_HEAD]
-        # JSON writes such values as TOML does, but for one control character
-        lines += [
-            f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
-            for key, value in values.items()
-            if value is not None
-        ]
-        return "\n".join(lines) + "\n"
+        lines = [_HEAD, *(setting_line(key, value) for key, value in values.items() if value is not None)]
+        return marked("\n".join(lines) + "\n", unfinished)
+
+
+def setting_line(key: str, value: object) -> str:
+    """JSON writes such values as TOML does, but for one control character."""
+    return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
 
 
 def read(path: str) -> tuple[Settings, str] | None:
@@ -139,6 +143,12 @@ def read(path: str) -> tuple[Settings, str] | None:
         raise ConfigError(f"{path} is invalid: {error}") from None
     first = text.partition("\n")[0]
     return settings, first.removeprefix(_UNFINISHED) if first.startswith(_UNFINISHED) else ""
+
+
+def marked(text: str, unfinished: str) -> str:
+    """The text of a configuration, with the first line that names an unfinished command, or without it."""
+    rest = text.partition("\n")[2] if text.startswith(_UNFINISHED) else text
+    return f"{_UNFINISHED}{unfinished}\n{rest}" if unfinished else rest
 
 
 def read_secret(path: str) -> str:

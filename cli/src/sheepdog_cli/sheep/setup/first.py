@@ -15,7 +15,7 @@ from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.model.stores import PACKS_STORE
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.model.trash import parse_retention
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
@@ -25,15 +25,16 @@ from sheepdog_cli.dog.management import cluster
 from sheepdog_cli.sheep.arguments import plugin_spec
 from sheepdog_cli.sheep.options import installed
 from sheepdog_cli.sheep.setup import certificates, driver, files, sheep
-from sheepdog_cli.sheep.setup.addresses import check_free
-from sheepdog_cli.sheep.setup.choices import Given, choose
+from sheepdog_cli.sheep.setup.choices import Given, check_raft_port, choose
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.host import Host, questions, session, status, without_sockets
 from sheepdog_cli.sheep.setup.questions import Questions
 from sheepdog_cli.sheep.setup.token import Token
+from sheepdog_cli.sheep.setup.zones import with_zone
 
 COPIES = "3"
 SECRET_BYTES = 32
+STORE_NAME_BYTES = 16
 MEMBERS_MAX = 8  # in a token; one that answers is enough
 
 
@@ -54,16 +55,20 @@ def init(given: Given, rest: Sequence[str]) -> None:
     copies = given.or_ask("copies", asker, "Number of replicas", COPIES, _redundancy)
     question = "Time to keep deleted volumes in the trash, such as 7d"
     retention_s = given.or_ask("trash", asker, question, "off", parse_retention)
+    store = _store(given.values.get("store", PACKS_STORE))
     if found is None:
+        if encrypts := _encrypts(given):
+            certificates.check(host.config, None)
+        settings = host.claim(settings, given)
         if driver.uses_raft(settings.cluster) and not os.path.exists(host.secret):
             textfiles.write_text(
                 host.secret, base64.b64encode(secrets.token_bytes(SECRET_BYTES)).decode() + "\n", mode=0o600
             )
-        if settings.transport is None and _encrypts(given):
+        if encrypts:
             settings = replace(settings, transport=certificates.store(host.config, certificates.new_authority()))
         host.write(settings, finished=False)
     host.start(settings)
-    _format(settings, copies)
+    _format(settings, copies, store, given)
     if retention_s:
         _keep_deleted(settings, retention_s)
     if driver.uses_raft(settings.cluster):
@@ -78,11 +83,11 @@ def init(given: Given, rest: Sequence[str]) -> None:
 
 def _choose(host: Host, given: Given, asker: Questions) -> Settings:
     """The settings; nothing is written yet."""
-    settings = choose(given, asker)
+    settings = with_zone(choose(given, asker))
     spec = given.or_ask("driver", asker, "Cluster driver", driver.RAFT, _driver)
     if driver.uses_raft(spec):
         port = driver.raft_port(spec)
-        check_free(settings.address, port, "choose another port with --driver raft:PORT")
+        check_raft_port(settings, port, "choose another port with --driver raft:PORT")
         spec = driver.beginning(settings.address, port, host.secret)
     settings = replace(settings, cluster=spec)
     sockets = _local_access(given, asker) == SOCKET
@@ -128,12 +133,24 @@ def _driver(spec: str) -> str:
 
 def _redundancy(text: str) -> CopyPolicy:
     try:
-        return CopyPolicy.parse(text)
+        policy = CopyPolicy.parse(text)
     except ConfigError:
         raise ConfigError(
             f"invalid number of copies '{text}': use 1 to 31, or DATA:PARITY as in 4:2, with 2, 4, 8 or 16 data "
             "shards and 1 to 15 parity shards"
         ) from None
+    if policy.policy and set(installed("redundancy")) <= {"copies"}:
+        require("redundancy", "ec")
+    return policy
+
+
+def _store(text: str) -> str:
+    """:raises ConfigError: it is not installed."""
+    name = plugin_spec("store", text)
+    require("store", name)
+    if len(name.encode()) >= STORE_NAME_BYTES:
+        raise ConfigError(f"a cluster cannot record the store {name}, because its name has over 15 bytes")
+    return name
 
 
 def _keep_deleted(settings: Settings, retention_s: int) -> None:
@@ -145,20 +162,27 @@ def _keep_deleted(settings: Settings, retention_s: int) -> None:
             raise ConfigError(f"cannot turn the trash on: {error}; run the same command again to resume") from None
 
 
-def _format(settings: Settings, copies: CopyPolicy) -> None:
+def _format(settings: Settings, copies: CopyPolicy, store: str, given: Given) -> None:
     """The cluster is formatted, by us or already.
 
-    :raises ConfigError: the sheep does not answer.
+    :raises ConfigError: the sheep does not answer, or an earlier run has formatted it with other options.
     """
     address = format_address(settings.address, settings.port)
     found = sheep.health(address)
     if found is None:
         raise ConfigError(f"the sheep at {address} stopped responding; run the same command again to resume")
-    if found["epoch"]:
-        return
-    flags = admin.FLAG_AUTO_VNODES | admin.FLAG_THIN
+    flags = admin.FLAG_AUTO_VNODES | (0 if store in CLASSIC_STORES else admin.FLAG_THIN)
     with closing(session(settings)) as made:
-        make(made, store=PACKS_STORE, copies=copies.copies, policy=copies.policy, shift=0, flags=flags)
+        if not found["epoch"]:
+            make(made, store=store, copies=copies.copies, policy=copies.policy, shift=0, flags=flags)
+        info = admin.cluster_info(made.call)
+    formatted = {"copies": (CopyPolicy(info.copies, info.copy_policy), copies), "store": (info.default_store, store)}
+    for option, (before, now) in formatted.items():
+        if option in given.values and before != now:
+            raise ConfigError(
+                f"an earlier run has formatted the cluster with --{option} {before}. Run the command with that, and "
+                "then change it with 'dog cluster format --thin', which erases the cluster"
+            )
 
 
 def token(host: Host) -> Token:

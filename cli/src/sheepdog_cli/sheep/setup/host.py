@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NoReturn
+from typing import Any
 
 from sheepdog.client.connection import format_address
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
-from sheepdog.model.store_health import COPY_ON_WRITE, COPY_ON_WRITE_ADVICE, copy_on_write_text
+from sheepdog.model.store_health import VOLATILE, filesystem_warning
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.linux import filesystem_of
 from sheepdog.toolkit.net.socket_paths import UNIX_PATH_BYTES_MAX
+from sheepdog_cli.devices import SYSTEMD_RUNS
 from sheepdog_cli.dog.session import Session
 from sheepdog_cli.places import CONFIG_VARIABLE, config_path, nbd_socket
 from sheepdog_cli.reach import opener
-from sheepdog_cli.sheep.setup import account, files, sheep
+from sheepdog_cli.sheep.setup import account, diagnosis, directories, files, repeated, sheep
 from sheepdog_cli.sheep.setup.choices import Given
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.questions import Questions
-from sheepdog_cli.sheep.setup.service import SYSTEMD_RUNS, Systemd, program, start_in_background
+from sheepdog_cli.sheep.setup.service import Systemd, program, start_in_background
+from sheepdog_cli.typed_paths import absolute
 
 START_S = 60.0
 
@@ -45,7 +48,7 @@ class Host:
 
     @classmethod
     def of(cls, verb: str, given: Given) -> Host:
-        config = os.path.abspath(given.values.get("config") or config_path())
+        config = absolute(given.values.get("config") or config_path())
         if "config" in given.values:
             os.environ[CONFIG_VARIABLE] = config  # this process finds the sheep's socket and certificate by it
         systemd = os.path.isdir(SYSTEMD_RUNS) and "no-service" not in given.flags
@@ -72,8 +75,22 @@ class Host:
             raise ConfigError(
                 f"QEMU cannot use a socket at {path}; choose a --config path that is short and has no comma"
             )
-        group = account.nbd_group(given.values.get("nbd-group"), make=self.system_service)
+        group = account.nbd_group(given.values.get("nbd-group"), make=False)
         return replace(settings, sockets_only=True, nbd=f"unix:{path}{f',group={group}' if group else ''}")
+
+    def claim(self, settings: Settings, given: Given) -> Settings:
+        """Makes the last checks and the first changes: the disks and the group of the NBD socket are ready.
+
+        :raises ConfigError: a directory or a device cannot be used, or the operator does not allow to format it.
+        """
+        if "," in os.path.dirname(self.config):
+            raise ConfigError(f"{self.config} contains a comma, which separates options; choose another --config")
+        directories.claim(settings, self.config, given.devices, questions(given), erase="erase" in given.flags)
+        forget_host_files(self.config)
+        if not (settings.nbd_socket and self.system_service):
+            return settings
+        account.nbd_group(given.values.get("nbd-group"), make=True)
+        return self.with_sockets(settings, given)
 
     def interrupted(self, given: Given) -> Settings | None:
         """What an earlier run had decided; None if there was none.
@@ -82,7 +99,6 @@ class Host:
         """
         found = files.read(self.config)
         if found is None:
-            forget_host_files(self.config)
             return None
         settings, unfinished = found
         if unfinished not in ("", self.verb):
@@ -95,34 +111,21 @@ class Host:
                 f"of its cluster. To set up a new one, stop it and remove that file and {settings.directory}"
             )
 
-        def refuse(decision: str, option: str, remedy: str) -> NoReturn:
+        for option, chosen in repeated.differences(given, settings):
             raise ConfigError(
-                f"an earlier run was interrupted, and {decision}. Run the command without {option}, {remedy} "
-                f"{self.config}"
+                f"an earlier run was interrupted, and chose {chosen}. Run the command without --{option}, or to choose "
+                f"again, stop the sheep and remove {self.config}"
             )
-
-        for name in ("address", "port", "zone", "directory"):
-            text = str(getattr(settings, name))
-            if given.values.get(name, text) != text:
-                refuse(f"chose the {name} {text}", f"--{name}", "or stop the sheep and remove")
-        nvme_port = given.number("nvme", 1, 65535)
-        if nvme_port is not None and settings.nvme != format_address(settings.address, nvme_port):
-            refuse("chose another --nvme", "it", "and then set nvme in")
-        if not set(map(str.lower, given.disk_classes)) <= set(map(str.lower, settings.classes)):
-            refuse("chose another --disk-class", "it", "and then set disk-class in")
-        what = "as a gateway" if settings.gateway else "as a witness" if settings.witness else "to store objects"
-        for role in ("gateway", "witness"):
-            if role in given.flags and not getattr(settings, role):
-                refuse(f"set this host up {what}", f"--{role}", "or stop the sheep and remove")
         sys.stdout.write(f"Resuming with {self.config}.\n")
         return settings
 
-    def start(self, settings: Settings) -> None:
+    def start(self, settings: Settings, members: Sequence[str] = ()) -> None:
         """The sheep is a member of its cluster.
 
+        :param members: the addresses of other sheep, for the error.
         :raises ConfigError: it is none after a while.
         """
-        address = format_address(settings.address, settings.port)
+        address, since = format_address(settings.address, settings.port), diagnosis.log_size(settings)
         if sheep.health(address) is None:
             try:
                 os.makedirs(settings.directory, mode=0o750, exist_ok=True)
@@ -136,12 +139,13 @@ class Host:
             else:
                 start_in_background(self.config)
         if sheep.wait_for(lambda: sheep.driver(address), START_S) is None:
-            where = f"{settings.directory}/sheep.log"
-            if self.service is not None:
-                where += f" or '{self.service.words} status {self.service.name}'"
+            why = diagnosis.why_no_member(settings, members, since)
+            if sheep.health(address) is None:
+                said = "" if self.service is None else self.service.last_words()
+                why = f"It does not run{f': {said}' if said else ''}. {why}"
             raise ConfigError(
-                f"the sheep at {address} has not joined a cluster after {START_S:.0f} s; see {where} for the reason. "
-                "It keeps trying; run the same command again to resume"
+                f"the sheep at {address} has not joined a cluster after {START_S:.0f} s. {why} Run the same command "
+                "again to resume"
             )
 
     def write(self, settings: Settings, *, finished: bool) -> None:
@@ -171,9 +175,10 @@ class Host:
             out(f"  volumes        nbd://{settings.nbd}/NAME\n")
         if settings.nvme:
             out(f"  NVMe/TCP       {settings.nvme}, for hosts that 'dog vdi attach VOLUME NQN' names\n")
-        for path in settings.disks or (settings.directory,):
-            if (filesystem := filesystem_of(path)) in COPY_ON_WRITE:
-                out(f"\nWarning: {copy_on_write_text(path, filesystem)}; {COPY_ON_WRITE_ADVICE}.\n")
+        for path in () if settings.gateway else (settings.directory, *settings.disks):
+            filesystem, has_objects = filesystem_of(path), path in settings.disks or not settings.disks
+            if (has_objects or filesystem in VOLATILE) and (warning := filesystem_warning(path, filesystem)):
+                out(f"\nWarning: {'; '.join(warning)}.\n")
 
 
 def without_sockets(settings: Settings, given: Given) -> Settings:
@@ -196,8 +201,8 @@ def session(settings: Settings) -> Session:
     try:
         if sheep.wait_for(lambda: sheep.members(made), START_S) is None:
             raise ConfigError(
-                f"the cluster has not admitted the sheep at {made.address} after {START_S:.0f} s; see "
-                f"{settings.directory}/sheep.log for the reason. Run the same command again to resume"
+                f"the cluster has not admitted the sheep at {made.address} after {START_S:.0f} s. "
+                f"{diagnosis.why_no_member(settings)} Run the same command again to resume"
             )
     except BaseException:
         made.close()

@@ -9,21 +9,27 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from sheepdog.client import admin
 from sheepdog.client.connection import parse_address
-from sheepdog.errors import ConfigError
-from sheepdog.model.electorate import Electorate
-from sheepdog.model.plural import plural
+from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.model.hosts import host_of
+from sheepdog.model.node import Node
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
-from sheepdog_cli.sheep.setup import certificates, driver, files, sheep, voters
-from sheepdog_cli.sheep.setup.addresses import address_towards, check_free
-from sheepdog_cli.sheep.setup.choices import Given, choose
+from sheepdog_cli.dog.session import Session
+from sheepdog_cli.reach import opener
+from sheepdog_cli.service_user import give_to_service
+from sheepdog_cli.sheep.setup import certificates, driver, files, sheep, voters, zones
+from sheepdog_cli.sheep.setup.addresses import address_towards, unreachable
+from sheepdog_cli.sheep.setup.choices import Given, check_raft_port, choose
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.host import Host, questions, session, without_sockets
 from sheepdog_cli.sheep.setup.token import Token
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.pki.authority import Authority
+
+VOTERS_S = 5.0
 
 
 def join(given: Given, rest: Sequence[str]) -> None:
@@ -42,10 +48,13 @@ def join(given: Given, rest: Sequence[str]) -> None:
         return
     if authority is not None:
         certificates.show_from_here_on(authority)
-    settings = host.interrupted(given) or _begin(host, given, token, authority)
-    host.start(settings)
+    if (settings := host.interrupted(given)) is not None:
+        _check_secrets(host, token, authority)
+    settings = settings or _begin(host, given, token, authority)
+    host.start(settings, token.members)
     with closing(session(settings)) as made:
         electorate = voters.balance(made) if driver.uses_raft(settings.cluster) else None
+        tolerance = zones.tolerance_text(made, electorate)
     if electorate is not None:  # a restart should not depend on a single other host
         spec = driver.shared(settings.cluster, ",".join(electorate.voters))
         settings = _with_cluster(settings, spec, host)
@@ -56,7 +65,7 @@ def join(given: Given, rest: Sequence[str]) -> None:
     else:
         if settings.witness:
             sys.stdout.write("\nThis host is a witness. It stores no objects, and votes when there are three hosts.\n")
-        _say_next(len(made.nodes), electorate)
+        sys.stdout.write(f"\n{tolerance}\n'dog cluster health' shows the state of the cluster.\n")
 
 
 def _with_cluster(settings: Settings, spec: str, host: Host) -> Settings:
@@ -70,6 +79,7 @@ def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
         raise ConfigError(f"there is no {host.config}; a new host joins without --new-keys")
     if token.secret is not None:
         textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
+        give_to_service(host.secret, if_in_its_directory=True)
         with suppress(FileNotFoundError):
             os.unlink(f"{host.secret}.other")  # what raft accepted during a rotation
     if authority is not None:
@@ -92,15 +102,16 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
             "blocks this host. 'sheep init --show-token' on a member prints a token with the current addresses"
         )
     settings = choose(given, questions(given), address_towards(parse_address(member)[0]))
+    settings = zones.with_zone(settings, _examine_cluster(member, stores=not (settings.gateway or settings.witness)))
     settings = host.with_sockets(settings, given) if token.sockets_only else without_sockets(settings, given)
     settings = _with_cluster(settings, token.cluster, host)
-    if driver.uses_raft(settings.cluster) and not settings.gateway:
-        check_free(settings.address, driver.port_of(settings.cluster), "the cluster uses that port on every host")
+    if driver.uses_raft(settings.cluster):
+        _check_voters_answer(driver.peers(settings.cluster))
+        if not settings.gateway:
+            check_raft_port(settings, driver.port_of(settings.cluster), "the cluster uses that port on every host")
+    _check_secrets(host, token, authority)
+    settings = host.claim(settings, given)
     if token.secret is not None:
-        if os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
-            raise ConfigError(
-                f"{host.secret} contains the secret of another cluster; remove it if no sheep here needs it"
-            )
         textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
     if authority is not None:
         settings = replace(settings, transport=certificates.store(host.config, authority))
@@ -108,10 +119,33 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
     return settings
 
 
-def _say_next(hosts: int, electorate: Electorate | None) -> None:
-    sys.stdout.write(f"\nThe cluster has {plural(hosts, 'host')}.")
-    if electorate is not None and electorate.losses:
-        sys.stdout.write(f" It tolerates the failure of {plural(electorate.losses, 'host')}.")
-    elif electorate is not None:
-        sys.stdout.write(f" Until a third host joins, it depends on the only Raft voter, {electorate.voters[0]}.")
-    sys.stdout.write("\n'dog cluster health' shows the state of the cluster.\n")
+def _check_secrets(host: Host, token: Token, authority: Authority | None) -> None:
+    if token.secret is not None and os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
+        raise ConfigError(f"{host.secret} contains the secret of another cluster; remove it if no sheep here needs it")
+    if authority is not None:
+        certificates.check(host.config, authority)
+
+
+def _check_voters_answer(voters: Sequence[str]) -> None:
+    """A voter closes its port for a moment when its role changes, so one attempt proves nothing."""
+    if sheep.wait_for(lambda: len(unreachable(voters)) < len(voters) or None, VOTERS_S) is None:
+        blocked = unreachable(voters)
+        raise ConfigError(f"this host cannot reach {', '.join(blocked.values())}, which Raft uses; check the firewalls")
+
+
+def _examine_cluster(member: str, *, stores: bool) -> list[Node]:
+    """The nodes that the cluster has or has had.
+
+    :param stores: this host will store objects.
+    :raises ConfigError: the store of the cluster is not installed here.
+    """
+    with closing(Session(host_of(member), int(member.rpartition(":")[2]), opener())) as made:
+        made.load_nodes()
+        try:
+            store = admin.cluster_info(made.call).default_store
+            log = admin.epoch_log(made.call, epoch=made.epoch, node_slots=len(made.nodes), mode=made.mode)
+        except SheepdogError as error:
+            raise ConfigError(f"the sheep at {member} cannot describe its cluster: {error}") from None
+    if stores and store:
+        require("store", store)
+    return [*made.nodes, *(node for entry in log.entries for node in entry.nodes)]

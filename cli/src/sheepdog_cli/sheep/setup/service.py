@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 
-SYSTEMD_RUNS = "/run/systemd/system"  # sd_booted(3)
-
 
 def program() -> str:
     """The path of ``sheep``, as it was started now or beside the interpreter that runs it."""
@@ -58,6 +56,24 @@ class Systemd:
         place = self.directory or (f"{home}/systemd/user" if self.user else "/etc/systemd/system")
         return f"{place}/{self.name}.service"
 
+    def runs(self, config: str) -> bool:
+        """Whether the unit exists, wherever it is installed, and starts the sheep of this configuration."""
+        return config in _output([*self.words.split(), "cat", self.name])
+
+    def control(self, *words: str) -> None:
+        """Such as ``stop``.
+
+        :raises ConfigError: systemd refuses.
+        """
+        if _run([*self.words.split(), *words, self.name]):
+            raise ConfigError(f"systemd did not {words[0]} the sheep: {self.last_words()}")
+
+    def last_words(self) -> str:
+        """What the sheep has last written to stderr, as it does before its log is open."""
+        unit = ["--user-unit", self.name] if self.user else [f"_SYSTEMD_UNIT={self.name}.service"]
+        said = _output(["journalctl", "--quiet", "--lines=2", "--output=cat", *unit])
+        return " ".join(dict.fromkeys(said.splitlines())) or f"see '{self.words} status {self.name}'"
+
     def remove(self, config: str) -> None:
         """The service that ``start`` made for the configuration is stopped and gone. Harmless if there is none.
 
@@ -99,6 +115,15 @@ def _run(command: Sequence[str]) -> int:
     except OSError as error:
         sys.stderr.write(f"{command[0]}: {error.strerror}\n")
         return 1
+
+
+def _output(command: Sequence[str]) -> str:
+    try:
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
+        ).stdout
+    except OSError:
+        return ""
 
 
 def start_in_background(config: str) -> None:

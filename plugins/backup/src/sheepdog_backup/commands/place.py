@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Annotated, NamedTuple
 
@@ -13,7 +14,7 @@ from typer import Argument, Option
 
 from sheepdog.api import ConfigError, SheepdogError
 from sheepdog_backup import Locked, NoRepository, Place, Vault, not_later, open_place, open_vault, time_of
-from sheepdog_cli.api import EXIT_FAILURE, EXIT_USAGE, fail, misuse, passphrase
+from sheepdog_cli.api import EXIT_FAILURE, EXIT_USAGE, fail, give_to_service, misuse, passphrase
 
 Location = Annotated[str, Argument(metavar="<repository>")]
 Endpoint = Annotated[
@@ -59,7 +60,11 @@ def failing(absent: str = "") -> Iterator[None]:
 def place_of(repository: Repository, *, create: bool = False, absent: str = "") -> Place:
     """The directory or bucket of the repository. One that cannot be used ends the command."""
     with failing(absent):
-        return open_place(repository.location, endpoint=repository.endpoint, create=create)
+        place = open_place(repository.location, endpoint=repository.endpoint, create=create)
+    with suppress(OSError):  # a bucket is no directory
+        if create and set(os.listdir(repository.location)) <= {"lost+found"}:
+            give_to_service(repository.location)  # the node runs the scheduled backups
+    return place
 
 
 def open_backups(repository: Repository, *, create: bool = False, absent: str = "") -> Vault:
