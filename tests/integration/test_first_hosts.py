@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
@@ -155,14 +156,15 @@ def _lose_and_replace_the_first(hosts: Hosts) -> None:
 def test_goes_on(hosts: Hosts) -> None:
     """What interrupted a setup is named; without it the same command goes on, and what is done is never done again."""
     place = hosts.base / "0"
-    place.write_text("in the way")
-    failed = hosts.run(0, "sheep", "init", *hosts.place(0))
+    (place / "obj").mkdir(parents=True)
+    with open(place / "lock", "w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        failed = hosts.run(0, "sheep", "init", *hosts.place(0))
     secret = (hosts.base / "0.etc" / "secret").read_bytes()
-    place.unlink()
     done = hosts.done(0, "sheep", "init")
     refused = hosts.run(0, "sheep", "init")
 
-    assert failed.returncode == 1 and f"cannot create {place}: File exists" in failed.stderr.decode()
+    assert failed.returncode == 1 and str(place) in failed.stderr.decode()
     assert "Every local user can use all volumes" in done.splitlines()[-1]
     assert "Resuming with" in done and hosts.done(0, "sheep", "init", "--show-token").strip() in done
     assert (hosts.base / "0.etc" / "secret").read_bytes() == secret

@@ -45,6 +45,8 @@ class Hosts:
         self.wires, self.base = wires, base
         self.options = {}  # further answers to sheep init and sheep join, by host
         self.token = ""
+        self.running = [1, 2, 3]
+        self.cast = {}  # the host that plays the part of another one on the page
 
     def path(self, host, name):
         return self.base / str(host) / name.lstrip("/")
@@ -53,6 +55,7 @@ class Hosts:
         """Runs a command line of a page. It answers a question with yes, and repeats the line if that is asked for."""
         line = re.sub(r"(?<= )/(disk\d|var/lib/sheepdog)", lambda found: str(self.path(host, found[0])), line)
         line = line.replace("/mnt/", f"{self.base}/").replace("10.0.0.", network.PREFIX).replace("sheep1_…", self.token)
+        line = line.replace("10.1.0.", network.SECOND_PREFIX)
         environment = {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -79,9 +82,10 @@ class Hosts:
 
     def follow(self, block, anywhere=1):
         chosen = [anywhere]
+        block = re.sub(r"(?<=10\.0\.0\.)\d+", lambda number: str(self.cast.get(int(number[0]), number[0])), block)
         for line in block.replace("\\\n", "").splitlines():
             if place := re.fullmatch(r"# on (?:10\.0\.0\.(\d)|(any|each) host)", line):
-                chosen = [int(place[1])] if place[1] else {"any": [anywhere], "each": [1, 2, 3]}[place[2]]
+                chosen = [int(place[1])] if place[1] else {"any": [anywhere], "each": self.running}[place[2]]
             elif not line.startswith(NOT_RUN):
                 for host in chosen:
                     self.run(host, self._without_terminal_or_systemd(host, line.partition("  #")[0].strip()))
@@ -117,9 +121,9 @@ class Hosts:
         shutil.rmtree(self.path(host, name))
         self.path(host, name).mkdir()
 
-    def wait_health(self, text):
+    def wait_health(self, text, host=1):
         wait_until(
-            lambda: text in self.run(1, "sleep 2; dog cluster health", check=False).stdout.decode(),
+            lambda: text in self.run(host, "sleep 2; dog cluster health", check=False).stdout.decode(),
             text,
             timeout_s=WAIT_S,
         )
@@ -129,6 +133,25 @@ class Hosts:
 
     def has_image(self, host, volume="web01"):
         return self.run(host, f"dog vdi read {volume} 0 {len(IMAGE)}").stdout == IMAGE
+
+    def start_four(self, options=""):
+        """The tutorial's cluster and volume, with a fourth host. That one has no vote."""
+        self.options = dict.fromkeys(range(1, 5), options)
+        for heading in ("## Create the cluster", "## Start a virtual machine"):
+            for block in blocks("getting-started.md", heading):
+                self.follow(block)
+        self.follow("sheep join sheep1_…\nuntil dog cluster health; do sleep 5; done", 4)
+        self.running = [1, 2, 3, 4]
+        assert self.json(4, "dog cluster driver")["status"]["role"] == "follower"
+
+    def renumber(self, host, address):
+        self.run(host, f"ip address flush dev wire && ip address add {address}/24 dev wire")
+
+    def is_whole(self, host):
+        """The cluster becomes healthy, has the volume, and misses no node."""
+        self.run(host, "until dog cluster health; do sleep 5; done")
+        states = self.json(host, "dog node states")
+        return self.has_image(host) and all(node["present"] != node["removed"] for node in states)
 
     def start_alone(self, host, options=""):
         """A cluster of that host."""
@@ -142,12 +165,12 @@ def hosts(tmp_path_factory):
         missing_service(reason)
     base = tmp_path_factory.mktemp("run")  # short, for the paths of the sockets
     (base / "debian.qcow2").write_bytes(IMAGE)
-    with network.Network(5) as wires:
+    with network.Network(7) as wires:
         made = Hosts(wires, base)
         try:
             yield made
         finally:
-            made.stop(1, 2, 3, 4, 5)
+            made.stop(*range(1, 8))
 
 
 def test_tutorial_and_repairs(hosts):
@@ -187,6 +210,99 @@ def test_tutorial_and_repairs(hosts):
     hosts.follow(restore)
     hosts.run(1, "dog vdi import debian.qcow2 new")
     assert hosts.has_image(1) and hosts.has_image(1, "new")
+
+
+FIRST, VOTER, NO_VOTE = 1, 2, 4
+
+
+def test_base_disk_and_address_of_the_first_host(hosts):
+    """The host of ``sheep init`` gets a new base disk and a new address. Then all hosts lose their addresses."""
+    hosts.start_four()
+    hosts.stop(FIRST, by=signal.SIGTERM)
+    hosts.swap(FIRST, "var/lib/sheepdog")
+    hosts.cast = {3: FIRST}
+    hosts.follow(blocks("runbooks.md", "## Replace a disk")[-1], FIRST)
+    one, everyone = blocks("runbooks.md", "## Change addresses")
+    zones = {node["zone"] for node in hosts.json(VOTER, "dog node list")}
+
+    hosts.renumber(FIRST, "10.0.0.23")
+    hosts.follow(one)
+    assert hosts.is_whole(FIRST) and "10.199.7.23:7100" in hosts.json(VOTER, "dog cluster driver")["status"]["voters"]
+
+    for host in hosts.running:
+        hosts.renumber(host, f"10.1.0.{host}")
+    hosts.cast = {1: 23}
+    hosts.follow(everyone.replace("10.1.0.3", "10.1.0.3 10.0.0.4=10.1.0.4"))
+    assert hosts.is_whole(VOTER) and zones == {node["zone"] for node in hosts.json(VOTER, "dog node list")}
+    hosts.stop(3)
+    hosts.run(FIRST, "dog vdi import debian.qcow2 new")
+    assert hosts.has_image(NO_VOTE, "new")
+
+
+def test_disks_and_address_of_each_host(hosts):
+    """The runbooks hold on the first host, on a voter that has joined, and on a host without a vote."""
+    hosts.start_four("--disk /disk1 --disk /disk2")
+    shut_down, start = blocks("runbooks.md", "## Shut down and start the whole cluster")
+    drain, unplug, plug, accept = blocks("runbooks.md", "## Replace a disk")
+    for host in (FIRST, VOTER, NO_VOTE):
+        hosts.cast = {2: host, 3: host}
+        hosts.follow(shut_down, host)
+        hosts.stop(*hosts.running, by=0)
+        hosts.follow(start, host)
+        for take_out in (drain, unplug):
+            hosts.follow(take_out)
+            hosts.stop(host, by=signal.SIGTERM)
+            hosts.swap(host, "disk2")
+            hosts.follow(plug)
+        hosts.stop(host, by=signal.SIGTERM)
+        hosts.swap(host, "var/lib/sheepdog")
+        hosts.follow(accept)
+        for address in (23, host):  # the way back leads to an address that the cluster has removed
+            hosts.renumber(host, f"10.0.0.{address}")
+            hosts.cast[23] = address
+            hosts.follow(blocks("runbooks.md", "## Change addresses")[0])
+        assert hosts.is_whole(host)
+
+
+@pytest.mark.parametrize("runbook", ["working", "lost"])
+def test_replace_each_host(hosts, runbook):
+    """A host without a vote, a voter that has joined, and the first host are replaced in turn."""
+    hosts.start_four()
+    working, lost = blocks("runbooks.md", "## Replace a host")
+    for new, old in enumerate((NO_VOTE, VOTER, FIRST), 5):
+        if runbook == "lost":
+            hosts.stop(old)
+            hosts.wait_health("is down", 3)
+        hosts.cast = {2: old, 3: old, 4: new, 5: new}
+        hosts.follow(working if runbook == "working" else lost, 3)
+        assert hosts.is_whole(new)
+
+
+@pytest.mark.parametrize("survivor", [FIRST, VOTER, NO_VOTE])
+def test_lost_quorum_on_each_host(hosts, survivor):
+    """Two of three voters are lost, and the command runs on a survivor of each kind."""
+    hosts.start_four()
+    lost = (3, VOTER if survivor == FIRST else FIRST)
+    hosts.stop(*lost)
+    hosts.wait_health("no quorum", survivor)
+    hosts.cast = dict(zip((4, 5), lost, strict=True))
+
+    hosts.follow(*blocks("runbooks.md", "## Recover from a lost quorum"), survivor)
+
+    assert hosts.has_image(survivor)
+
+
+def test_some_hosts_lose_their_addresses(hosts):
+    """Two of three voters move at once. The hosts that keep their addresses need the command too, and are named."""
+    hosts.start_four()
+    for host in (1, 2):
+        hosts.renumber(host, f"10.0.0.2{host}")
+    command = "sheep readdress 10.0.0.1=10.0.0.21 10.0.0.2=10.0.0.22"
+
+    said = [hosts.run(host, command).stdout for host in hosts.running]
+
+    assert b"10.199.7.22" in said[0].partition(b"too:")[0] and b"The cluster runs" in said[-1]
+    assert hosts.is_whole(4)
 
 
 def test_full_cluster(hosts):
