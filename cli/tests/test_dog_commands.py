@@ -419,3 +419,12 @@ def test_plugin_files() -> None:
     assert run_dog(["plugin", "file", "metrics", "Alerts"]).stdout == rules.stdout
     assert missing.code == 1 and missing.stderr.endswith("it has alerts.yml, dashboard.json\n")
     assert unknown.code == 1 and "(installed: " in unknown.stderr
+
+
+def test_disabling_a_tracer_without_a_trace(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    """A sheep that has never recorded anything answers AGAIN each time, and dog does not ask for ever."""
+    monkeypatch.setattr("sheepdog_cli.dog.trace.TRACE_FILE", str(tmp_path / "tracefile"))
+    results = iter((0, 0x8F))
+    sheep = Answers(lambda opcode, header, data: (next(results, 1), b"", b""))
+
+    assert run_dog(["trace", "disable", "loop_checker"], connect=sheep.connect).code == 0

@@ -57,12 +57,14 @@ def _switch(session: Session, tracer: str, *, enable: bool) -> None:
 def _fetch(session: Session) -> None:
     with reporting(OSError, f"cannot write {TRACE_FILE}"):
         with open(TRACE_FILE, "wb") as target, ending(None):
-            result: int = Result.AGAIN
-            while result == Result.AGAIN:
+            while True:
                 response = session.call(Op.TRACE_READ_BUF, data_length=BUFFER_BYTES)
                 target.write(response.body)
-                result = response.result
-            admin.expect(response)
+                if response.result != Result.AGAIN:
+                    admin.expect(response)
+                    return
+                if not response.body:
+                    return  # a sheep that has never recorded anything would say that for ever
 
 
 @app.command("status", context_settings=classic("aph"))
