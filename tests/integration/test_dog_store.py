@@ -86,6 +86,35 @@ def test_one_node(fresh_cluster, tmp_path):
     assert image == old[: 5 * MiB] + bytes(4 * KiB) + old[5 * MiB + 4 * KiB :]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("thin", [True, False], ids=["thin", "classic"])
+def test_a_journal_elsewhere(fresh_cluster, tmp_path, thin):
+    """The export finds it, or is told where it is now. Without it, the command does not vouch for the volume."""
+    (journal := tmp_path / "journal").mkdir()
+    cluster = fresh_cluster(1, redundancy="1", thin=thin, options=("-j", f"size=64M,dir={journal}"))
+    _, new = used(cluster)
+    directory = cluster.sheep[0].directory
+
+    assert exported(tmp_path, "disk", directory) == (new, [])
+    journal.rename(tmp_path / "moved")
+    assert "lacks the writes of its journal" in store("check", directory, code=1)
+    assert exported(tmp_path, "disk", f"{directory},{tmp_path / 'moved'}") == (new, [])
+
+
+def test_a_lost_log(fresh_cluster, tmp_path):
+    """Without its log and the record of it, a node that has crashed vouches for nothing that it was writing."""
+    cluster = fresh_cluster(1, redundancy="1", thin=True)
+    cluster.format()
+    fill(cluster, "disk", 1, size=SIZE)
+    write(cluster, "disk", 0, b"only in the log")
+    cluster.kill(0)
+    directory = cluster.sheep[0].directory
+    for path in directory.glob("strip_log*"):
+        path.unlink()
+
+    assert exported(tmp_path, "disk", directory, code=1)[1][0][0] == 0
+
+
 def test_wrong_use(tmp_path):
     """A directory that is none of a sheep is refused."""
     assert "neither the base directory" in store("list", tmp_path, code=64)
@@ -104,6 +133,9 @@ def test_several_nodes(fresh_cluster, tmp_path, redundancy, thin):
         others = [one for one in directories if one != absent]
         assert exported(tmp_path, "disk", *others) == (new, [])
     assert exported(tmp_path, "disk", "-s", "1", *directories) == (old, [])
+    (tmp_path / "image").chmod(0o644)
+    assert exported(tmp_path, "disk@old", *directories) == (old, [])
+    assert (tmp_path / "image").stat().st_mode & 0o777 == 0o600
     assert store("list", "--objects", *directories).count(" live ") >= 2 * 8
     assert "-f overwrites it" in store("export", "disk", tmp_path / "image", *directories, code=3)
     assert "no inode of other" in store("export", "other", tmp_path / "other", *directories, code=5)

@@ -27,11 +27,12 @@ from sheepdog_cli.dog.session import (
     pad,
     reporting,
 )
+from sheepdog_cli.dog.snapshot_names import splits
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_snapshot
 
 if TYPE_CHECKING:
+    from sheepdog.daemon.recovery.offline.volumes import Gathered, Piece, Volume
     from sheepdog.daemon.storage.offline.node import StoppedNode
-    from sheepdog.daemon.storage.offline.volumes import Gathered, Piece, Volume
 
 app = Typer(name="store")
 
@@ -48,24 +49,23 @@ def _open(paths: Sequence[str]) -> list[StoppedNode]:
 
 def _gather(paths: Sequence[str]) -> Gathered:
     from sheepdog import plugins
-    from sheepdog.daemon.storage.offline.volumes import Gathered
+    from sheepdog.daemon.recovery.offline.volumes import Gathered
 
     nodes = _open(paths)
-    for problem in (problem for node in nodes for problem in node.problems):
-        complain(inert(problem))
-    newest = max(node.epoch for node in nodes)
-    for node in nodes:
-        if 0 < node.epoch < newest:
-            complain(f"{node.base} has stopped in epoch {node.epoch} of {newest}, and may lack later writes")
     with reporting(SheepdogError, code=EXIT_USAGE):
-        return Gathered(nodes, plugins.installed_redundancies())
+        gathered = Gathered(nodes, plugins.installed_redundancies())
+    problems = [problem for source in gathered.ages.sources for problem in source.node.problems]
+    for line in problems + gathered.ages.remarks:
+        complain(inert(line))
+    return gathered
 
 
 @app.command("check", context_settings=classic("hT"))
 def check_store(paths: Paths) -> None:
     """Verify the files and the data of stopped nodes.
 
-    Each path is that of one node, as given to ``sheep``: BASE or BASE,DISK,... If anything is damaged, it exits with 1.
+    Each path is that of one node, as given to ``sheep``: BASE or BASE,DISK,... The directory of its journal may
+    stand among the disks. If anything is damaged, it exits with 1.
     """
     from sheepdog.daemon.storage.offline.checking import check, live_keys
     from sheepdog.toolkit.filestore.disk import file_name
@@ -110,7 +110,7 @@ def list_store(
     for volume in sorted(volumes, key=lambda one: (one.header.name, one.header.snap_id)):
         header, found = volume.header, "?"
         try:
-            named, unsure = gathered.block_map(volume)
+            named, unsure, _ = gathered.block_map(volume)
             if all(unsure.values()):
                 found = f"{len(gathered.oids.intersection(named.values()))}/{len(named)}"
         except SheepdogError as error:
@@ -148,31 +148,47 @@ def export_store(
     """Write what is readable of a volume to a raw image, from the directories of stopped nodes.
 
     The command lists the ranges that are unreadable or may be outdated, and then exits with 1. Unreadable ranges are
-    zeros in the image.
+    zeros in the image. It says if the directories cannot show that they hold the cluster's last state, and exits with 1
+    unless they are those of most hosts.
     """
     gathered = _gather(paths)
     volume = _find(gathered, name, snapshot)
     if os.path.lexists(target) and not (force and os.path.isfile(target)):
         fail(f"{target} exists; {'it must be a regular file' if force else '-f overwrites it'}", EXIT_EXISTS)
     try:
-        named, unsure = gathered.block_map(volume)
-        total = min(volume.header.vdi_size, len(named.keys() | unsure.keys()) << volume.header.block_size_shift)
-        flaws = _write(target, volume.header.vdi_size, gathered.pieces(volume, named, unsure), Progress(total))
+        block_map, size = gathered.block_map(volume), volume.header.vdi_size
+        used = len(block_map.objects.keys() | block_map.unsure.keys()) << volume.header.block_size_shift
+        progress = Progress(min(size, used) if block_map.certain else size)
+        flaws = _write(target, size, gathered.pieces(volume, block_map), progress)
     except SheepdogError as error:
         fail(f"cannot export {name}: {error}")
     except OSError as error:
         fail(f"cannot write {target}: {error.strerror}", EXIT_SYSTEM)
     if volume.encrypted:
         print(f"{target} is encrypted with LUKS, and opens with the volume's passphrase")
+    doubt = "may be outdated or corrupt" if volume.policy else "may be outdated"
     for offset, end, unreadable in flaws:
-        print(f"bytes {offset} to {end - 1} {'are unreadable' if unreadable else 'may be outdated'}")
+        print(f"bytes {offset} to {end - 1} {'are unreadable' if unreadable else doubt}")
+    verdict = gathered.ages.last_state()
+    if verdict.text:
+        complain(f"These directories cannot show that they hold the cluster's last state: {verdict.text}")
     if flaws:
         amount = format_size(sum(end - offset for offset, end, _ in flaws))
         fail(f"{amount} of {target} cannot be trusted; add the directories of further hosts, if any")
+    if not verdict.likely:
+        fail(f"{target} has the newest data that they hold; add the directories of further hosts, if any")
 
 
 def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:
-    headers = [(one.header, one) for one in gathered.volumes()[0] if one.header.name == name_bytes(name)]
+    from sheepdog.daemon.recovery.offline.volumes import present_one
+
+    volumes = gathered.volumes()[0]
+    names = {one.header.name for one in volumes}
+    if not snapshot and name_bytes(name) not in names:
+        for shorter, rest in (way for way in splits(name) if name_bytes(way[0]) in names):
+            name, snapshot = shorter, parse_snapshot(rest)
+            break
+    headers = [(one.header, one) for one in volumes if one.header.name == name_bytes(name)]
     typed = snapshot.tag or snapshot.digits
     tagged = [one for header, one in headers if header.is_snapshot and header.tag == typed]
     numbered = [one for header, one in headers if header.is_snapshot and header.snap_id == snapshot.snap_id]
@@ -180,7 +196,7 @@ def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:
     if not found:
         what = f"the snapshot {name_text(typed)} of {name}" if snapshot else name
         fail(f"these directories have no inode of {what}; 'dog store list' shows what they have", EXIT_MISSING)
-    return max(found, key=lambda one: one.header.create_time)
+    return present_one(found)
 
 
 def _write(target: str, size: int, pieces: Iterable[Piece], progress: Progress) -> list[tuple[int, int, bool]]:
@@ -190,6 +206,7 @@ def _write(target: str, size: int, pieces: Iterable[Piece], progress: Progress) 
 
     flaws: list[tuple[int, int, bool]] = []
     with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        os.fchmod(file.fileno(), 0o600)  # also if it has existed
         file.truncate(size)
         for offset, length, trust, data in pieces:
             for begin, end in io.nonzero_runs(memoryview(data), 0):

@@ -133,7 +133,7 @@ async def test_rollback_that_waits_for_space(monkeypatch):
         resolve = partial(result_of, primary.batcher, partial(primary.gateway.striped.undo.resolve, oid, 2))
         await begin(made, oid, NEW)(0, 1)
         with monkeypatch.context() as patch:
-            patch.setattr(striped_undo, "_put_back", Mock(side_effect=StoreFull("full")))
+            patch.setattr(striped_undo, "put_back", Mock(side_effect=StoreFull("full")))
             assert await resolve() == Result.NO_SPACE
         primary.unsettled.end(primary.unsettled.low_water, True)
 

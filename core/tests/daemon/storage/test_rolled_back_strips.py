@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sheepdog.daemon.objects.striped_undo import StripUndo, _put_back
+from sheepdog.daemon.objects.striped_undo import StripUndo, put_back
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
 from sheepdog.errors import StoreFull
 from sheepdog_store_packs import sheepdog_object_store as packs
@@ -64,7 +64,7 @@ def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, j
     sheep = changed(tmp_path, make_store, whole, journal=journal)
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
         patch.setattr(sheep.files, "put_back" if whole else "write", Mock(side_effect=StoreFull("no space")))
-        _put_back(sheep.store, sheep.records[KEY.oid], True)
+        put_back(sheep.store, sheep.records[KEY.oid], True)
     for count in range(2, 30):
         sheep.change_part(OTHER, count, NEW, count)
     for _ in range(2):

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.objects.striped_undo import StripUndo, _put_back
+from sheepdog.daemon.objects.striped_undo import StripUndo, put_back
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
@@ -93,7 +93,7 @@ class Sheep:
         self.records[key.oid] = record
 
     def take_back(self, key):
-        _put_back(self.store, self.records.pop(key.oid), self.synced)
+        put_back(self.store, self.records.pop(key.oid), self.synced)
 
     def crash(self):
         made = self.journal or self.log.made
@@ -289,7 +289,7 @@ def test_stale_strip_that_cannot_be_taken_back(sheep, monkeypatch):
 
     monkeypatch.setattr(sheep.files, "put_back", full)
     with pytest.raises(StoreFull):
-        _put_back(sheep.store, sheep.records[KEYS[0].oid], True)
+        put_back(sheep.store, sheep.records[KEYS[0].oid], True)
 
     assert not sheep.store.exists(KEYS[0])
 

@@ -89,11 +89,15 @@ class PendingChild:
 async def read_pending(objects: Objects, vid: int) -> tuple[InodeHeader, PendingChild | None]:
     """The header of an inode, and its mark if it is incomplete."""
     data = bytes(await objects.read(inode_oid(vid), 0, HEAD_BYTES))
-    magic, base, retired, used, digest = _MARK.unpack_from(data, MARK_OFFSET)
-    header = InodeHeader.unpack(data)
+    return InodeHeader.unpack(data), pending_in(data)
+
+
+def pending_in(head: bytes | bytearray) -> PendingChild | None:
+    """The mark in the first bytes of an inode, if it is incomplete."""
+    magic, base, retired, used, digest = _MARK.unpack_from(head, MARK_OFFSET)
     if magic != _MAGIC or not 0 < base < 1 << 24 or retired >= 1 << 24 or used > MAP_ENTRIES:
-        return header, None
-    return header, PendingChild(base, retired, used, digest)
+        return None
+    return PendingChild(base, retired, used, digest)
 
 
 class ChildMaker:

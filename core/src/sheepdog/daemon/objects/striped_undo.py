@@ -38,7 +38,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from struct import Struct
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import anyio
 
@@ -293,32 +293,19 @@ class StripUndo:
         self._preparing.pop(oid, None)
         self.memory.drop(oid)
 
-    def _known_complete(self, oid: int, number: int) -> bool:
-        self.memory.mark(self._base >> 32, self._unsettled.low_water)
-        return self.memory.complete(oid, number)
-
     def state_of(self, oid: int, asked: int) -> bytes:
         """The answer to STRIP_STATE, which stays true: a change that is not on record now is not made."""
         self._preparing.pop(oid, None)
-        record = self.memory.records.get(oid)
-        complete = bool(asked) and self._known_complete(oid, asked)
-        knows = asked >> 32 in self.memory.marks
-        if record is None:
-            return _STATE.pack(0, 0, 0, False, knows, complete, 0)
-        head = _STATE.pack(
-            record.number, record.epoch, record.start, record.whole, knows, complete, len(record.holders)
-        )
-        return head + b"".join(node.pack() for node in record.holders)
+        if asked:
+            self.memory.mark(self._base >> 32, self._unsettled.low_water)
+        state = state_in(self.memory, oid, asked)
+        return _STATE.pack(*state[:-1], len(state.holders)) + b"".join(node.pack() for node in state.holders)
 
     def decide(self, oid: int, number: int, stays: bool, done: Done) -> None:
         """The change stays, or is taken back here. Any other change of the object of which we have a record stays."""
         shards = self._shards
         record = self.memory.records.get(oid)
-        if record is not None and record.undoing and record.number == number:
-            # Other nodes have rolled it back. It only seems complete because its sender has stopped waiting for us.
-            stays = False
-        elif not stays and record is not None and record.number != number:
-            number, stays = record.number, True  # the one before, which was complete when the other one began
+        number, stays = decision_for(record, number, stays)
         if stays:
             self.memory.keep(oid, number)
             if shards is not None and (log := shards.store.log) is not None:
@@ -342,7 +329,7 @@ class StripUndo:
             done(result, None)
 
         self.memory.doubt(record.key, record.number)
-        shards.run(record.key, lambda: _put_back(store, record, durable), ended)
+        shards.run(record.key, lambda: put_back(store, record, durable), ended)
 
     def is_half_way(self, oid: int) -> bool:
         """Whether a rollback has begun or is due here. The strip must not be read: it may be a stale version."""
@@ -356,14 +343,14 @@ class StripUndo:
 
         :param need: so many strips give the object.
         """
-        _Resolve(self, oid, need, done).start(self.members())
+        Resolve(self, oid, need, done).start(self.members())
 
     def hand_over(self, oid: int, holders: Iterable[NodeId], done: Callable[[int], None]) -> None:
         """As ``resolve``, and nobody has a record of the object any more: another sheep may number its changes.
 
         :param holders: all that can have got a change which is not decided; they are present.
         """
-        _Resolve(self, oid, 0, done, clears=True).start(list(holders))
+        Resolve(self, oid, 0, done, clears=True).start(list(holders))
 
     async def resolved(self, oid: int, need: int) -> int:
         """As ``resolve``; returns the result."""
@@ -407,13 +394,31 @@ class StripUndo:
         self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
 
 
+def state_in(memory: StripMemory, oid: int, asked: int) -> StripState:
+    """What a node with this memory says of an object, and of the change with the number ``asked``."""
+    knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
+    if (record := memory.records.get(oid)) is None:
+        return StripState(0, 0, 0, False, knows, complete, ())
+    return StripState(record.number, record.epoch, record.start, record.whole, knows, complete, record.holders)
+
+
+def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, bool]:
+    """The change that a decision concerns on a node with this record, and whether it stays there."""
+    if record is not None and record.undoing and record.number == number:
+        # Other nodes have rolled it back. It only seems complete because its sender has stopped waiting for us.
+        return number, False
+    if not stays and record is not None and record.number != number:
+        return record.number, True  # the one before, which was complete when the other one began
+    return number, stays
+
+
 def _unpack(body: Buffer) -> StripState:
     number, epoch, start, whole, knows, complete, count = _STATE.unpack_from(body)
     holders = unpack_nodes(body, _STATE.size, count)
     return StripState(number, epoch, start, bool(whole), bool(knows), bool(complete), holders)
 
 
-def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
+def put_back(store: LocalStore, record: Record, durable: bool) -> None:
     """The strip has its old bytes, be it live or set aside meanwhile. On a worker thread."""
     key, log = record.key, store.log
 
@@ -478,13 +483,22 @@ def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:
         store.sync_stale()
 
 
-class _Resolve:
+class Members(Protocol):
+    """The nodes that a decision asks and tells: running ones (``StripUndo``), or the directories of stopped ones."""
+
+    @property
+    def epoch(self) -> int: ...
+    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, StripState | None], None]) -> None: ...
+    def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None: ...
+
+
+class Resolve:
     """One decision, made in one epoch: in the next one it may be another sheep's to make."""
 
     __slots__ = ("_clears", "_done", "_epoch", "_left", "_need", "_oid", "_result", "_states", "_undo")
 
     def __init__(
-        self, undo: StripUndo, oid: int, need: int, done: Callable[[int], None], *, clears: bool = False
+        self, undo: Members, oid: int, need: int, done: Callable[[int], None], *, clears: bool = False
     ) -> None:
         """:param clears: all are told, also if none has a record: journals keep some that memory has given up."""
         self._clears = clears

@@ -164,6 +164,37 @@ class Notes(Marks):
         """Nothing is used after this."""
 
 
+def read_progress(base: str) -> Progress:
+    """What the base directory has; a damaged file is taken for none. Changes nothing."""
+    try:
+        found = json.loads(read_state_file(base, STATE_FILE) or b"{}")
+        known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
+        disks = known.pop("disks", [])
+        gathered_with = dict(known.pop("gathered_with", {}))
+        lowered = [[epoch, vid, copies] for epoch, vid, copies in known.pop("lowered", [])]
+        if not all(isinstance(value, int) for value in chain(known.values(), gathered_with.values(), *lowered)):
+            raise ValueError("not a number")
+        if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
+            raise ValueError("not a list of disks")
+        return Progress(**known, disks=disks, gathered_with=gathered_with, lowered=lowered)
+    except (OSError, ValueError, TypeError) as error:
+        logger.warning("%s is ignored: %s", os.path.join(base, STATE_FILE), error)
+    return Progress()
+
+
+def read_marks(base: str) -> frozenset[int] | None:
+    """As ``recall``, for a stopped node; ``None`` if the file is not whole. Changes nothing."""
+    try:
+        with open(os.path.join(base, ACTIVE_FILE), "rb") as file:
+            data = file.read(2 * _HALF_BYTES)
+    except OSError:
+        return None
+    if len(data) < 2 * _HALF_BYTES:
+        return None
+    halves = (memoryview(data)[at : at + _HALF_BYTES].cast("Q") for at in (0, _HALF_BYTES))
+    return frozenset(oid for half in halves for oid in half[1 : 1 + min(half[0], MARKS_MAX)])
+
+
 class FileNotes(Notes):
     """Notes in the base directory of a sheep."""
 
@@ -175,7 +206,7 @@ class FileNotes(Notes):
         self._saving = threading.Lock()
         self._counts = [0, 0]
         self._turns = self._flushed_turns = 0
-        self._load()
+        self.progress = read_progress(base)
         self._reserve = Reserve(base)
         self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
@@ -194,21 +225,6 @@ class FileNotes(Notes):
         for half in (0, 1):
             (count,) = _WORD.unpack(self._active.read(half * _HALF_BYTES, 8))
             self._counts[half] = min(count, MARKS_MAX)
-
-    def _load(self) -> None:
-        try:
-            found = json.loads(read_state_file(self._base, STATE_FILE) or b"{}")
-            known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
-            disks = known.pop("disks", [])
-            gathered_with = dict(known.pop("gathered_with", {}))
-            lowered = [[epoch, vid, copies] for epoch, vid, copies in known.pop("lowered", [])]
-            if not all(isinstance(value, int) for value in chain(known.values(), gathered_with.values(), *lowered)):
-                raise ValueError("not a number")
-            if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
-                raise ValueError("not a list of disks")
-            self.progress = Progress(**known, disks=disks, gathered_with=gathered_with, lowered=lowered)
-        except (OSError, ValueError, TypeError) as error:
-            logger.warning("%s is ignored: %s", self._path, error)
 
     def save(self) -> None:
         # Two threads may be here at once; what is older must not come last.

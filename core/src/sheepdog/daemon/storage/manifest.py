@@ -27,6 +27,7 @@ from sheepdog.toolkit.state_files import COPIES, read_state_file, write_state_fi
 logger = logging.getLogger(__name__)
 
 MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
+JOURNAL_PLACE = "journal_place"  # among the logs, but without a record of its end
 
 _changing = threading.Lock()  # both logs of a node share the file
 
@@ -77,6 +78,15 @@ def note_log(base: str, name: str, directory: str | None) -> None:
         logs = {one: place for one, place in {**(before or {}), name: directory}.items() if place is not None}
         if logs != before:
             Reserve(base).use(lambda: write_state_file(base, MANIFEST, json.dumps({"logs": logs}).encode()))
+
+
+def note_journal_place(base: str, directory: str | None) -> None:
+    """Records for ``dog store`` where the journal is, also on a classic node. ``None``: it has no entries elsewhere."""
+    try:
+        if directory is not None or JOURNAL_PLACE in (open_logs(base) or {}):
+            note_log(base, JOURNAL_PLACE, directory)
+    except (OSError, ConfigError) as error:
+        logger.warning("cannot note in the manifest where the journal is: %s", error)
 
 
 def _has_metadata(base: str) -> bool:

@@ -24,6 +24,7 @@ from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
+from sheepdog.daemon.storage.manifest import note_journal_place
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
@@ -114,6 +115,8 @@ class LocalStores:
             small_writes.begin()
         else:
             small_writes.remove()
+        self._base, place = config.base, _journal_directory(config)
+        note_journal_place(config.base, None if place == config.base else place)
         self.first = self._with_log(store)
 
     @property
@@ -210,6 +213,8 @@ class LocalStores:
         """A clean end: ``store``, which is in use, has everything and is closed."""
         if self._journal is not None:
             self._journal.finish()
+            if self._journal.gone:
+                note_journal_place(self._base, None)
         self._small_writes.finish()
         store.close()
 

@@ -1,5 +1,5 @@
-"""Reads the directories of stopped nodes for ``dog store``. Nothing here changes them, or needs a cluster.
+"""Reads the directory of one stopped node for ``dog store``. Nothing here changes it, or needs a cluster.
 
-``node.StoppedNode`` finds the shards of one node, ``checking`` verifies them, and ``volumes`` puts volumes together
-from one or several nodes.
+``node.StoppedNode`` finds the shards and replays the logs into an ``overlay``, and ``checking`` verifies them.
+``recovery.offline`` puts volumes together from several nodes.
 """

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import fcntl
 import os
-import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import cast
 
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.daemon.identity import CRASHED, HostRecord
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of, sums_of
 from sheepdog.daemon.storage.checksum_files import read_saved, stored_generation, unpack_saved
-from sheepdog.daemon.storage.disk_labels import read_label
-from sheepdog.daemon.storage.identity_files import read_identity
-from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
+from sheepdog.daemon.storage.disk_labels import Label, read_label
+from sheepdog.daemon.storage.identity_files import DiskRecord, read_identity
+from sheepdog.daemon.storage.journal import DEFAULT_SHIFT
+from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal
+from sheepdog.daemon.storage.log_ends import SUFFIX, LogDamaged, LogEnds
+from sheepdog.daemon.storage.manifest import JOURNAL_PLACE, MANIFEST, open_logs
+from sheepdog.daemon.storage.offline.overlay import Overlay
 from sheepdog.daemon.storage.storedir import StoreDirectory, parse_path
-from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ConfigError, SheepdogError
-from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.journal_entry import JournalEntry, JournalKind
+from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags
 from sheepdog.model.stores import PACKS_MISSING
 from sheepdog.toolkit.filestore.disk import LABEL_FILE, PACKS, has_packs, parse_file_name
 from sheepdog.toolkit.state_files import PARSERS, fault_of
@@ -32,29 +35,40 @@ class StoppedNode:
 
     def __init__(self, text: str, read_disk: Callable[[str], StoppedDisk | None]) -> None:
         """
-        :param text: ``BASE``, ``BASE,DISK,...``, or a disk whose base directory is lost.
+        :param text: ``BASE``, ``BASE,DISK,...``, or a disk whose base directory is lost. The directory of the journal
+            may stand among the disks.
         :param read_disk: asks the store plugins for what a disk has besides object files.
         :raises ConfigError: that is no such directory, the node runs, or no plugin can read its packs.
         """
         path = parse_path(text)
         self.base = base = path.base
         self.problems: list[str] = []
-        self.versions: dict[ShardKey, list[ShardVersion]] = {}
-        """For each shard the live version first, if it has one."""
-        self.ctime, self.epoch, self._thin = 0, 0, False
-        self._spares: dict[tuple[ShardKey, int], ShardVersion] = {}
-        self._log_damaged = False
-        for directory in (base, *path.disks) if path.listed else (base,):
+        self.store = Overlay()
+        self.directory = StoreDirectory(base)
+        self.config = DiskConfig(ctime=0)
+        self.epoch = 0
+        self.host: HostRecord | None = None
+        self.logs_intact = True
+        """If not, any shard without saved checksums may lack acknowledged writes."""
+        self.one_age = True
+        """The disks and the base directory were stored together. If not, nothing tells the age of a shard."""
+        self._left = Left()
+        self._records: Mapping[str, DiskRecord] = {}
+        named = path.disks if path.listed else ()
+        for directory in (base, *named):
             if not os.access(directory, os.R_OK | os.X_OK) or not os.path.isdir(directory):
                 raise ConfigError(f"{directory} is not a directory that you can read")
+        journals = [one for one in named if left_journal(one)]
+        named = tuple(one for one in named if one not in journals or _is_disk(one))
         if any(os.path.lexists(f"{base}/{name}") for name in ("config", "epoch")):
             self._refuse_if_running()
             self._read_base()
-            self.disks = path.disks if path.listed else self._recorded_disks()
-        elif any(os.path.exists(f"{base}/{name}") for name in (PACKS, LABEL_FILE, ".stale")):
-            self.disks = (base, *path.disks) if path.listed else (base,)
+            self.disks = named or self._recorded_disks()
+            self._compare_disks()
+        elif _is_disk(base):
+            self.disks = (base, *named)
             self.problems.append(f"{base} is a disk without its base directory, which has the most recent writes")
-            self._log_damaged = True
+            self.logs_intact = self.one_age = False
         else:
             raise ConfigError(f"{base} is neither the base directory of a sheep nor one of its disks")
         self._generation = stored_generation(base)
@@ -63,7 +77,23 @@ class StoppedNode:
                 self._read_disk(disk, read_disk(disk))
             except OSError as error:
                 self.problems.append(f"{error.filename or disk} cannot be read: {error.strerror}")
-        self._read_logs()
+        if self.logs_intact:
+            self._replay_logs(journals)
+        self.versions = self.store.versions
+        self.strips = self._left.strips
+        """The undo records of its erasure-coded shards."""
+
+    @property
+    def ctime(self) -> int:
+        return self.config.ctime
+
+    @property
+    def has_crashed(self) -> bool:
+        """It was serving when it ended, or when its directory was copied."""
+        return self.host is not None and self.host.ending == CRASHED
+
+    def live(self, key: ShardKey) -> ShardVersion | None:
+        return self.store.live(key)
 
     def _refuse_if_running(self) -> None:
         with suppress(FileNotFoundError, IsADirectoryError, PermissionError), open(f"{self.base}/lock", "rb") as file:
@@ -73,102 +103,115 @@ class StoppedNode:
                 raise ConfigError(f"a sheep is using {self.base}; stop it, or use 'dog cluster check'") from None
 
     def _read_base(self) -> None:
-        directory = StoreDirectory(self.base)
         self.problems += filter(None, (fault_of(self.base, name) for name in PARSERS))
         try:
-            self.epoch = max(directory.epochs(), default=0)
-            if (config := directory.read_config()) is not None:
-                self.ctime, self._thin = config.ctime, bool(config.flags & ClusterFlag.THIN)
+            if (config := self.directory.read_config()) is not None:
+                self.config, self.directory = config, StoreDirectory(self.base, mode_of_flags(config.flags))
+            self.epoch = max(self.directory.epochs(), default=0)
         except ConfigError as error:
             self.problems.append(str(error).splitlines()[0])
+        with suppress(ConfigError):  # ``fault_of`` has said it
+            if (stored := read_identity(self.base)) is not None and stored[0].ctime == self.ctime:
+                self.host, self._records = stored
+        if not self.ctime or not self.epoch or (self.host is not None and self.host.epoch > self.epoch):
+            self.one_age = False
+            if self.host is not None:
+                self.problems.append(f"{self.base}/epoch has lost the node's last epoch")
+
+    # ---- the disks
 
     def _recorded_disks(self) -> tuple[str, ...]:
         """``obj``, and the disks of the identity file that are still at their paths."""
-        disks = {os.path.realpath(f"{self.base}/obj"): ""}
-        stored = None
-        with suppress(ConfigError):
-            stored = read_identity(self.base)
-        for path, disk in stored[1].items() if stored is not None else ():
-            if not disk.out and disk.id not in map(_label_id, disks) and not path.endswith("/obj"):
-                if _label_id(path) == disk.id:
-                    disks[path] = ""
-                else:
-                    self.problems.append(f"the disk {path} is not there; name its directory: {self.base},DISK")
+        out = {disk.id for disk in self._records.values() if disk.out and disk.id}
+        disks = [path for path in [os.path.realpath(f"{self.base}/obj")] if _label(path).id not in out]
+        for path, disk in self._records.items():
+            if not disk.out and _label(path).id == disk.id and disk.id not in (_label(one).id for one in disks):
+                disks.append(path)
         return tuple(filter(os.path.isdir, disks))
 
+    def _compare_disks(self) -> None:
+        """By the rule of the node's start: a label has the recorded generation or the next one."""
+        labels = {label.id: (path, label) for path in self.disks if (label := _label(path)).id}
+        for path, disk in self._records.items():
+            there, label = labels.pop(disk.id, ("", None))
+            if label is None and not disk.out and disk.generation:
+                self.problems.append(f"the disk {path} is not there; name its directory: {self.base},DISK")
+            elif label is not None and (disk.out or label.generation - disk.generation not in (0, 1)):
+                labels[disk.id] = there, label
+        for path, _ in labels.values() if self._records else ():
+            self.problems.append(f"the disk {path} is older or newer than {self.base}, or was not in use there")
+            self.logs_intact = self.one_age = False
+
     def _read_disk(self, disk: str, stored: StoppedDisk | None) -> None:
+        store = self.store
         if stored is not None:
             for key, version in stored.versions():
-                if version.staged is not None:
-                    self._spares[key, version.staged] = version
-                else:
-                    self._add(key, version)
+                if version.staged is None:
+                    store.add(key, version)
+                elif not version.superseded:
+                    store.spares.setdefault(key, {})[version.staged] = version
             self.problems += stored.problems
         elif has_packs(disk):
             raise ConfigError(f"{disk} has packs. {PACKS_MISSING}")
-        for directory, _, names in os.walk(disk):
-            for key, epoch in filter(None, map(parse_file_name, names)):
-                index = "" if key.index < 0 else f"_{key.index}"
-                path = f"{directory}/{key.oid:016x}{index}{'' if epoch is None else f'.{epoch}'}"
-                self._add(key, ShardVersion(os.path.getsize(path), partial(_read_file, path), epoch))
+        for directory, _, names in os.walk(disk, onerror=self._unlisted):
+            for name in sorted(names):
+                status = os.stat(path := f"{directory}/{name}")
+                version = ShardVersion(status.st_size, partial(_read_file, path))
+                if (parsed := parse_file_name(name)) is None:
+                    store.spare_files[status.st_ino] = version
+                    continue
+                key, epoch = parsed
+                if epoch is None and store.exists(key):
+                    continue  # as in the node, the packs win over a file that a conversion has left
+                store.add(key, version._replace(stale=epoch))
+                if epoch is None:
+                    store.inodes[key] = status.st_ino
 
-    def _add(self, key: ShardKey, version: ShardVersion) -> None:
-        versions = self.versions.setdefault(key, [])
-        versions.append(version)
-        versions.sort(key=lambda one: (one.superseded, one.stale is not None, -(one.stale or 0)))
-
-    def live(self, key: ShardKey) -> ShardVersion | None:
-        return next((one for one in self.versions.get(key, ()) if one.stale is None and not one.superseded), None)
+    def _unlisted(self, error: OSError) -> None:
+        if os.path.basename(error.filename) != "lost+found":
+            self.problems.append(f"{error.filename} cannot be read: {error.strerror}")
 
     # ---- the write logs
 
-    def _read_logs(self) -> None:
-        for name in (journal_files.SMALL_WRITES, journal_files.JOURNAL):
+    def _replay_logs(self, journals: Sequence[str]) -> None:
+        """Runs the node's replay on the overlay: first the log of small writes, and then the journal."""
+        thin, shift = bool(self.config.flags & ClusterFlag.THIN), self.config.block_size_shift or DEFAULT_SHIFT
+        for name in (SMALL_WRITES, JOURNAL):
             try:
-                entries = journal_files.read_entries(self.base, name, LogEnds(self.base, name, lambda: self._thin))
-                self._replay([entry for entry in entries if entry.checked])
-            except (LogDamaged, SheepdogError, struct.error) as error:
+                directory = self.base if name == SMALL_WRITES else self._journal_directory(journals)
+                ends = LogEnds(directory, name, lambda: thin, self.base, in_use=name == SMALL_WRITES)
+                journal_files.replay(
+                    directory, cast(ObjectStore, self.store), block_size_shift=shift, name=name, left=self._left,
+                    ends=ends, sparse=thin,
+                )  # fmt: skip
+            except (LogDamaged, SheepdogError) as error:
                 self.problems.append(str(error))
-                self._log_damaged = True
+                self.logs_intact = False
+        if self.has_crashed and not self._generation:
+            self.problems.append(f"{self.base} may lack writes that the node had not flushed when it crashed")
+            self.logs_intact = False
 
-    def _replay(self, entries: Sequence[JournalEntry]) -> None:
-        """As the node's own replay, in memory."""
-        keys = [ShardKey(entry.oid, entry.index) for entry in entries]
-        forgotten = {keys[at]: at for at, entry in enumerate(entries) if entry.kind is JournalKind.FORGET}
-        writes: dict[ShardKey, list[tuple[int, bytes]]] = {}
+    def _journal_directory(self, named: Sequence[str]) -> str:
+        """:raises LogDamaged: the node has used a journal that is not at hand, or may have."""
+        base, logs = self.base, open_logs(self.base) or {}
+        if named or left_journal(base):
+            return named[0] if named else base
+        advice = f"name its directory: {base},JOURNAL"
+        if recorded := logs.get(JOURNAL) or logs.get(JOURNAL_PLACE):
+            # The journal at that path belongs to the node's present state, which a copy of its directory is not.
+            if left_journal(recorded) and self._is_in_place():
+                return recorded
+            raise LogDamaged(f"{base} lacks the writes of its journal, which was in {recorded}; {advice}")
+        # Release 1.3 has no manifest. With a journal, it leaves the record of the small-write log without that log.
+        may_have = os.path.exists(f"{base}/{SMALL_WRITES}{SUFFIX}") and not left_journal(base, SMALL_WRITES)
+        if self.has_crashed and may_have and not os.path.exists(f"{base}/{MANIFEST}"):
+            raise LogDamaged(f"{base} has no write log; if the node had a journal elsewhere, {advice}")
+        return base
 
-        def become(key: ShardKey, version: ShardVersion | None) -> None:
-            former = self.live(key)
-            self.versions[key] = [one for one in self.versions.get(key, ()) if one is not former]
-            if version is not None:
-                writes[key] = []
-                self._add(key, version._replace(read=partial(_read_written, version, writes[key])))
-
-        def write(key: ShardKey, offset: int, data: bytes) -> None:
-            if (version := self.live(key)) is not None:
-                if key not in writes:
-                    become(key, version)
-                writes[key].append((offset, data))
-
-        for at, (key, entry) in enumerate(zip(keys, entries, strict=True)):
-            if at <= forgotten.get(key, -1):
-                continue
-            if entry.kind is JournalKind.REMOVE:
-                become(key, None)
-            elif entry.kind is JournalKind.SHARE and self.live(key) is None:
-                become(key, self.live(source := ShardKey(entry.offset)))
-                writes.pop(source, None)  # its later writes must not reach the copy
-            elif entry.kind is JournalKind.STORE:
-                if entry.create:
-                    become(key, ShardVersion(entry.size_bytes, _read_zeros))
-                write(key, entry.offset, bytes(entry.data))
-            elif entry.kind is JournalKind.UNDO:
-                change = StripChange.unpack(key, entry.data)
-                if change.staged is not None and (spare := self._spares.get((key, change.staged.new))):
-                    become(key, spare)
-                for offset, data in change.pieces:
-                    write(key, offset, bytes(data))
-        self.versions = {key: versions for key, versions in self.versions.items() if versions}
+    def _is_in_place(self) -> bool:
+        """Whether the disks are at the paths at which the node has used them."""
+        used = {os.path.realpath(path) for path, disk in self._records.items() if not disk.out}
+        return bool(used) and used.issuperset(os.path.realpath(disk) for disk in self.disks if _label(disk).id)
 
     # ---- reads
 
@@ -180,7 +223,7 @@ class StoppedNode:
             self.base, key, version.stale, self._generation
         )
         if saved is None or len(saved.sums) != block_count(version.size):
-            if self._log_damaged:
+            if not self.logs_intact:
                 content.limit(Trust.DOUBTFUL)
             return content
         for block, (found, known) in enumerate(zip(_sums(content.data), saved.sums[offset >> 12 :], strict=False)):
@@ -196,29 +239,19 @@ def _sums(data: bytearray) -> Iterator[int]:
         yield sum_of(data[whole:])
 
 
-def _label_id(path: str) -> str:
+def _is_disk(path: str) -> bool:
+    return any(os.path.exists(f"{path}/{name}") for name in (PACKS, LABEL_FILE, ".stale"))
+
+
+def _label(path: str) -> Label:
+    """Its id is empty if the disk has none."""
     with suppress(OSError):
         if (label := read_label(path)) is not None:
-            return label.id
-    return ""
-
-
-def _read_zeros(offset: int, length: int) -> ShardContent:
-    return ShardContent.zeros(length, Trust.UNCHECKED)
+            return label
+    return Label("", 0)
 
 
 def _read_file(path: str, offset: int, length: int) -> ShardContent:
     content = ShardContent.zeros(length, Trust.UNCHECKED)
     content.read_file(path, offset, 0, len(content.trust))
-    return content
-
-
-def _read_written(version: ShardVersion, writes: Sequence[tuple[int, bytes]], offset: int, length: int) -> ShardContent:
-    content = version.read(offset, length)
-    for at, data in writes:
-        begin, end = max(at, offset) - offset, min(at + len(data), offset + length) - offset
-        if begin < end:
-            content.data[begin:end] = data[begin + offset - at : end + offset - at]
-            for block in range(block_count(begin), end >> 12):
-                content.trust[block] = Trust.UNCHECKED
     return content
