@@ -26,6 +26,7 @@ def fault_of(recorded, outcome):
 @every_release
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.timeout(1200)
 def test_replay(release):
     """Each step has its exit code or status, and all of its output."""
     faults = []
@@ -71,6 +72,9 @@ def test_commands_options_and_routes_stay(release):
         (EXACT, "a 1\nb 2\n", "a 1\nb 3\n", True),
         (EXACT, "a 1\nb 2\n", "b 2\na 1\n", True),
         (EXACT, "a 1\n", "a new 1\n", True),
+        (EXACT, "on: a, c, d\n", "on: a, b, c, d, e\n", False),
+        (EXACT, "on: a, c, d\n", "on: a, b, d\n", True),
+        (SHAPE, {"127.0.0.1:1": {"a": 1}}, {"127.0.0.1:2": {"a": 1}, "127.0.0.1:3": {"b": 1}}, False),
         (WORDS, "used 1.5 GB at 2026-01-02 03:04\n", "used 12 MB at 2027-11-12 13:14\n", False),
         (WORDS, "used 1 GB\n", "free 1 GB\n", True),
         (EXACT, {"a": [{"b": 1}]}, {"a": [{"b": 2}, {"b": 1, "c": 2}], "d": 1}, False),

@@ -13,7 +13,7 @@ TEXT, NUMBER, FLAG, ANY, EACH = "<text>", "<number>", "<flag>", "<any>", "<each>
 _CHANGING = {
     r"\b\w{3} \w{3} +\d+ \d\d:\d\d:\d\d \d{4}|\b\d{4}-\d\d-\d\d([ T]\d\d:\d\d(:\d\d)?Z?)?|\b\d\d:\d\d:\d\d": "<time>",
     r"\b\d{8}T\d{6}\w*(-\w+)?|\b[12]\d{9}(\.\d+)?\b": "<time>",
-    r"\b[0-9a-f]{22,}\b": "<id>",
+    r"\b[0-9a-f]{22,}\b|(?<=backup\.)[0-9a-f]{16}\b": "<id>",
     r"127\.0\.0\.1:\d+": "<address>",
 }
 _NUMBER = re.compile(r"\b\d+(\.\d+)*( [KMGTP]?B\b)?")
@@ -76,20 +76,30 @@ def difference(pattern, output, mode):
         return "it is JSON"
     lines = iter(_lines(output, mode) if pattern["lines"] else ())
     for wanted in pattern["lines"]:
-        if not any(f"{line} ".startswith(f"{wanted} ") for line in lines):
+        if not any(_extends(line, wanted) for line in lines):
             return f"the line {wanted!r} is missing"
     return ""
+
+
+def _extends(line, wanted):
+    """Whether the line only has more words at its end, or more items in a list with commas."""
+    if wanted.count(", ") < 2:
+        return f"{line} ".startswith(f"{wanted} ")
+    words = iter(line.replace(",", "").split())
+    return all(word in words for word in wanted.replace(",", "").split())
+
+
+def _lacking_key(key, pattern, document, mode, path):
+    """Several keys may have the same steady form, such as the addresses of nodes. One of them must fit."""
+    faults = [_lacking(pattern, one, mode, path) for name, one in document.items() if steady(name, EXACT) == key]
+    return min(faults, key=len, default=f"{path} is missing")
 
 
 def _lacking(pattern, value, mode, path):
     if pattern == ANY or (mode == SHAPE and value is None and path != "$"):
         return ""
     if isinstance(pattern, dict) and isinstance(value, dict):
-        found = {steady(key, EXACT): one for key, one in value.items()}
-        faults = (
-            _lacking(one, found[key], mode, f"{path}.{key}") if key in found else f"{path}.{key} is missing"
-            for key, one in pattern.items()
-        )
+        faults = (_lacking_key(key, one, value, mode, f"{path}.{key}") for key, one in pattern.items())
     elif isinstance(pattern, list) and isinstance(value, list) and pattern[:1] == [EACH]:
         faults = (_lacking(pattern[1], one, mode, f"{path}[]") for one in value)
     elif isinstance(pattern, list) and isinstance(value, list):
