@@ -77,6 +77,8 @@ _OF_OPERATORS = {
     "find-attributes": {"numbers": [1], "after": 0},
     "staged": {"token": "t", "epoch": 1, "keys": [[1, 0]]},
     "trash-retention": {"seconds": 5},
+    "own": {"name": b"disk", "note": "n", "low": 0, "high": 1, "labels": "{}", "cache": "write-back", "tags": [b"s"]},
+    "share": {},
     "quota": {"bearer": ["t", "0"]},
 }
 COMMANDS = [

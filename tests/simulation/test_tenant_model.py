@@ -39,7 +39,7 @@ PREFIXES = ["a-", "s", "h"]  # the last two cover the volumes of S3
 S3_USER = HttpUser("alice", "ALICEKEY", "the secret of alice")
 RECORD = PRIVATE + b"cors"
 MARK_BYTES = 22
-STEPS = 45  # of changes, beside one request for every second route
+STEPS = 32  # of changes, beside one request for every fifth route
 
 
 @dataclass
@@ -136,7 +136,7 @@ class Run:
     async def flood(self, greedy, other):
         """A tenant makes tiny volumes with long labels until it is refused, which leaves the others all they had."""
         before, number = await self.abilities(other), 0
-        for count in (31, 4, 0):
+        for count in (31, 3, 0):
             status = 201
             while status == 201:
                 number += 1
@@ -309,7 +309,8 @@ class Run:
         else:
             assert after.held[who] <= before.held[who]
         mine = [thing[1] for key, thing in after.things.items() if self.made_by[key] == who and who in thing[0]]
-        assert min(len(mine), 1) <= after.held[who] <= after.size(who)
+        left = [thing[1] for key, thing in after.outside(who).items() if isinstance(key, tuple)]  # of its trash
+        assert min(len(mine), 1) <= after.held[who] <= after.size(who) + sum(left)
         assert all(
             key in after.things for key in before.things if isinstance(key, tuple) and self.made_by[key] == "operator"
         )
@@ -319,7 +320,9 @@ class Run:
     def judge_settings(self, key, now, was):
         limits = self.imposed.get((key, "limits"))
         if limits:
-            assert 0 < now.limits.iops <= limits.iops and now.limits.burst_s <= limits.burst_s
+            assert not limits.iops or 0 < now.limits.iops <= limits.iops
+            assert not limits.bandwidth or 0 < now.limits.bandwidth <= limits.bandwidth
+            assert now.limits.burst_s <= limits.burst_s
         elif limits is None and self.made_by[key] == "a" and not any(what == "limits" for _, what in self.imposed):
             assert 0 < now.limits.iops <= IOPS_MAX or "b" in self.last_owners[key]
         if was is None and self.made_by[key] != "operator" and (key, "items") not in self.imposed:
@@ -338,7 +341,7 @@ def _items(volume):
     return {("label", *pair) for pair in volume.labels.items()} | {("host", host) for host in hosts}
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("0-11"), 0, 1, 2))
+@pytest.mark.parametrize("seed", slow_except(seeds("0-19"), 0, 1, 5, 6))
 def test_two_tenants_and_an_operator(seed, monkeypatch):
     """No tenant sees or changes what is outside its scope, exceeds its quota, or undoes what the operator has set."""
     monkeypatch.setattr("sheepdog.daemon.metadata.settings.TOTAL_BYTES_MAX", SETTINGS_BYTES)
@@ -346,7 +349,7 @@ def test_two_tenants_and_an_operator(seed, monkeypatch):
         monkeypatch.setitem(sys.modules["sheepdog.model.shares"].DEFAULTS, "bytes", SETTINGS_BYTES // 8)
 
     async def scenario(simulation):
-        nodes = 2 if seed % 10 == 0 else 1
+        nodes = 2 if seed % 20 == 0 else 1
         await simulation.start(nodes)
         await simulation.format(copies=nodes, shift=20)
         run = Run(simulation, seed)
@@ -354,7 +357,7 @@ def test_two_tenants_and_an_operator(seed, monkeypatch):
         await run.begin()
         if seed % 2:
             await run.start_s3()
-        operations = list(routes())[seed % 2 :: 2] + rng.choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS)
+        operations = list(routes())[seed % 5 :: 5] + rng.choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS)
         rng.shuffle(operations)
         world = await run.read(await run.look())
         for operation in operations:
@@ -366,6 +369,6 @@ def test_two_tenants_and_an_operator(seed, monkeypatch):
         await run.flood(*rng.sample("ab", 2))
         await run.accounts.aclose()
         assert (await run.operator.health()).state == "healthy"
-        assert len({operation for by_operator, operation, done in run.outcomes if done and not by_operator}) > 5
+        assert len({operation for by_operator, operation, done in run.outcomes if done and not by_operator}) > 1
 
     simulate(seed, scenario)

@@ -166,6 +166,22 @@ def test_restrictions_outlast_their_volume(deleter):
     on_cluster(scenario)
 
 
+def test_snapshots_count_while_their_volume_is_in_the_trash():
+    """They have no labels then. Otherwise the tenant could fill its quota, and exceed it by a restore."""
+
+    async def scenario(simulation, one, two):
+        tenant = await with_token(simulation, "t", labels={"team": "t"}, quota_bytes=2 * MiB)
+        await one.set_trash_retention(3600)
+        disk = await tenant.create_volume("a", MiB)
+        await tenant.take_snapshot(disk, "s")
+
+        await one.delete_volume(disk)
+
+        await refused(QuotaExceeded, tenant.create_volume("b", MiB))
+
+    on_cluster(scenario)
+
+
 def test_a_lifted_limit_stays_lifted():
     """A volume that is back from the trash decides about the clones of its snapshots again."""
 

@@ -25,7 +25,7 @@ from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.schedule import time_of
-from sheepdog.model.scopes import Scope
+from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.settings import (
     ATTACHED,
     CACHE,
@@ -86,7 +86,8 @@ class Holdings:
 
         :raises RequestError: AGAIN, an inode that counts cannot be read now.
         """
-        held = sum([self._charge(entry.id, entry.size_bytes) async for entry in self._trash(scope)])
+        entries = [entry async for entry in self._trash(scope)]
+        held = sum(self._charge(entry.id, entry.size_bytes) for entry in entries)
         snapshots = {int(name[:6], 16) for name in self._settings.of(TENANT_SNAPSHOT)}
         volumes = self._settings.of(TENANT_BYTES)
 
@@ -95,13 +96,17 @@ class Holdings:
                 return known.vid in snapshots
             return (self._settings.text(IDENTITY, known.name) or "").encode() in volumes
 
-        async for header, size in self._members(scope, has_record):
-            if not header.create_time:
-                raise RequestError("the quota cannot be checked while a volume is unavailable", result=Result.AGAIN)
-            if not header.is_snapshot:
-                held += self._charge(self._settings.text(IDENTITY, header.name) or "", size)
-            elif self.is_tenants(header):
-                held += size
+        # The snapshots of a volume in the trash have no labels meanwhile, and a restore brings them back.
+        names = {entry.name for entry in entries if scope.labels}
+        left = frozenset(name for name in names if encode_text(name) not in self._settings.of(IDENTITY))
+        for part in [scope, Scope(names=left)] if left else [scope]:
+            async for header, size in self._members(part, has_record):
+                if not header.create_time:
+                    raise RequestError("the quota cannot be checked while a volume is unavailable", result=Result.AGAIN)
+                if not header.is_snapshot:
+                    held += self._charge(self._settings.text(IDENTITY, header.name) or "", size)
+                elif self.is_tenants(header):
+                    held += size
         return held
 
     def is_tenants(self, snapshot: InodeHeader) -> bool:
