@@ -100,7 +100,7 @@ class Requests:
             "array": lambda: [self.value(schema["items"], texts)],
             "boolean": lambda: self.pick([True, False]),
             "string": lambda: self.pick(texts),
-        }.get(schema.get("type"), lambda: self.pick([0, 1, -1, 1 << 70]))()
+        }.get(schema.get("type"), lambda: self.pick([0, MiB, -1, 1 << 70]))()
 
     def draw(self, who, operation, world):
         """The method, the target and the body. They are mostly about the caller's own things, so that many succeed."""
