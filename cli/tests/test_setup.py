@@ -14,7 +14,7 @@ from sheepdog.errors import ConfigError
 from sheepdog.testing.processes.sheep import ports_in_a_row, reserve_port
 from sheepdog.toolkit import textfiles
 from sheepdog_cli.sheep.main import main, parse
-from sheepdog_cli.sheep.setup import addresses, choices, command, driver, files, first
+from sheepdog_cli.sheep.setup import addresses, choices, command, diagnosis, driver, files, first, other, sheep
 from sheepdog_cli.sheep.setup.choices import Given
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.host import Host
@@ -187,8 +187,8 @@ def test_taken(host) -> None:
     """A port that another program has, and a directory with somebody's data, are not taken."""
     (host / "data" / "epoch").mkdir(parents=True)
     (host / "data" / "epoch" / "00000001").touch()
-    with socket.create_server((HERE, 0)) as other:
-        port = str(other.getsockname()[1])
+    with socket.create_server((HERE, 0)) as server:
+        port = str(server.getsockname()[1])
         with pytest.raises(ConfigError, match=f"listens at {HERE}:{port}; choose another --port"):
             choices.choose(Given({"address": HERE, "port": port}), Questions(False))
         assert addresses.free_port(HERE, int(port)) != int(port)
@@ -271,6 +271,28 @@ def test_nobody_there(host, monkeypatch, capsys) -> None:
         assert run(monkeypatch, "join", str(token)) == 1
     assert f"no sheep answers at {HERE}:{port}" in capsys.readouterr().err
     assert os.listdir(host) == []
+
+
+def test_blocked_raft_port(host, monkeypatch, capsys) -> None:
+    """The host and the port are named before anything is written, and when a join times out, with the sheep's error."""
+    monkeypatch.setattr(sheep, "health", lambda _: {})
+    monkeypatch.setattr(sheep, "driver", lambda _: None)
+    monkeypatch.setattr(sheep, "wait_for", lambda look, _: look())
+    monkeypatch.setattr(other, "_examine_cluster", lambda *_, **__: [])
+    with reserve_port() as closed:
+        port = closed.getsockname()[1]
+        token, blocked = str(Token(f"raft:{HERE}:{port}", (f"{HERE}:{port}",), "s")), f"the TCP port {port} of {HERE}"
+
+        assert run(monkeypatch, "join", "--yes", "--address", "127.0.0.2", token) == 1
+        assert blocked in capsys.readouterr().err and os.listdir(host) == []
+
+        settings = Settings(f"raft:{HERE}:{port}", "127.0.0.2", 7000, str(host))
+        textfiles.write_text(str(host / "etc" / "sheep.toml"), settings.text("join"))
+        monkeypatch.setattr(diagnosis, "log_size", lambda _: 0)
+        (host / "sheep.log").write_text("Jan  2 09:14:02   WARN [main] run(31) no raft leader answers\n")
+        assert run(monkeypatch, "join", "--yes", token) == 1
+    said = capsys.readouterr().err
+    assert blocked in said and "The sheep says: no raft leader answers." in said
 
 
 def test_directory_of_that_name(host, monkeypatch, capsys) -> None:

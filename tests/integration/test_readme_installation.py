@@ -305,6 +305,17 @@ def test_devices(site):
     assert site.serves_image(1, "web02")
 
 
+def test_every_address_is_offered(site):
+    """That includes a second address of an interface, one on ``lo``, and IPv6 beside IPv4."""
+    more = {"10.199.9.9/32": "lo", "10.199.7.99/24": "wire", "fd00:9::2/64": "wire"}
+    for address, interface in more.items():
+        site.run(3, f"ip address add {address} dev {interface}")
+
+    said = site.run(3, "SHEEPDOG_CONFIG=$PWD/new.toml sheep init --address 10.199.9.1", 1)
+
+    assert set(said.strip().partition("it has ")[2].split(", ")) == {site.wires.host(3), *map(os.path.dirname, more)}
+
+
 def test_private_files(site):
     """Other users read no data and no secret in directories that existed. The service owns what root makes for it."""
     site.run(0, "mkdir open && dog vdi export web01 open/image && dog cluster snapshot save tag open web01")

@@ -124,6 +124,25 @@ def test_life_of_a_host(built: Path, kind: str) -> None:
         host.wait_for(READ)
 
 
+def test_rest_backups_and_a_new_address(built: Path) -> None:
+    """The service starts with REST, can use what root has made for it, and follows ``sheep readdress``."""
+    root = built / "service"
+    run("cp", "-a", built / "debian", root)
+    with booted(root, built / "dist") as host:
+        host.run(MANAGERS["deb"][0])
+        host.run(f"{INIT}; {WRITE}")
+        host.run("dog cluster certificate node /etc/sheepdog/rest.pem --host localhost")
+        host.run("echo 'rest = \"127.0.0.1:7080,tls-cert=/etc/sheepdog/rest.pem\"' >>/etc/sheepdog/sheep.toml")
+        host.run("mkdir /mnt/backups; dog backup run /mnt/backups")
+        host.run("dog cluster schedule offsite 'backup run /mnt/backups' --every 10s")
+
+        assert "The cluster runs, with this host at 127.0.0.2." in host.run("sheep readdress 127.0.0.2")
+
+        host.run(f"{READ}; dog cluster health; : </dev/tcp/127.0.0.2/7080")
+        host.wait_for("[ $(dog backup list /mnt/backups data -r | wc -l) -gt 1 ]")
+        assert host.run("find /mnt/backups /var/lib/sheepdog /etc/sheepdog/*.pem ! -user sheepdog") == ""
+
+
 def test_proxmox_package(built: Path) -> None:
     """Installed with the main package, the plugin needs no option to allocate a volume. It has Proxmox VE reload."""
     root = built / "proxmox"
