@@ -182,4 +182,5 @@ def test_damage_on_each_host(fresh_cluster, tmp_path):
     shutil.move(first / "obj/packs/index.db", first / "obj/packs/damaged-1.db")
     assert "index.db is missing" in store("check", first, code=1)
     image, ranges = exported(tmp_path, "disk", first, code=1)
-    assert image[4 * KiB :] == content[4 * KiB :] and ranges == [(0, 4 * KiB)]
+    assert image[4 * KiB :] == content[4 * KiB :]
+    assert ranges == [(0, 4 * KiB), (4 * KiB, SIZE)]  # unreadable; and the lost index may have had newer versions
