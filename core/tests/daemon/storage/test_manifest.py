@@ -10,6 +10,7 @@ import pytest
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import JournalConfig, SheepConfig
+from sheepdog.daemon.identity import CRASHED, SHUT_DOWN
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
@@ -171,6 +172,19 @@ def test_state_of_recovery(host, how):
     host.lose("recovery.state", "copies/recovery.state", how=HOWS[how])
 
     assert host.has_data() and host.forgot
+
+
+@pytest.mark.parametrize("ending", [CRASHED, SHUT_DOWN])
+@pytest.mark.parametrize("how", ["deleted", "emptied"])
+@pytest.mark.parametrize("name", ["recovery.active", "recovery.removed"])
+def test_notes_of_changes_under_way(host, name, how, ending):
+    """After a crash, only they say which objects may differ from those of the other hosts."""
+    host.write()
+    host.identity.save(replace(host.identity.record, ending=ending))
+    host.stop()
+    host.lose(name, how=HOWS[how])
+
+    assert host.has_data() and host.forgot == (ending == CRASHED)
 
 
 @pytest.mark.parametrize("code", ["EACCES", "EMFILE", "EDQUOT", "ENOMEM", "EROFS"])

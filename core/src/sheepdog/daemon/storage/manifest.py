@@ -14,7 +14,7 @@ import os
 import threading
 from itertools import islice
 
-from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord
+from sheepdog.daemon.identity import ACCEPT_FILE, CRASHED, HostRecord
 from sheepdog.daemon.storage.identity_files import read_identity
 from sheepdog.daemon.storage.state_logs import read_log
 from sheepdog.daemon.storage.storedir import StoreDirectory
@@ -27,6 +27,7 @@ from sheepdog.toolkit.state_files import COPIES, read_state_file, write_state_fi
 logger = logging.getLogger(__name__)
 
 MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
+NOTES = ("recovery.active", "recovery.intents", "recovery.removed")  # of changes under way, so only a crash needs them
 JOURNAL_PLACE = "journal_place"  # among the logs, but without a record of its end
 
 _changing = threading.Lock()  # both logs of a node share the file
@@ -34,7 +35,7 @@ _changing = threading.Lock()  # both logs of a node share the file
 
 def present_files(base: str) -> str:
     """For ``HostRecord.files``. A classic node has none, because other programs may change its directory."""
-    names = (MANIFEST, METADATA, RECOVERY_STATE) if os.path.isdir(os.path.join(base, COPIES)) else ()
+    names = (MANIFEST, METADATA, RECOVERY_STATE, *NOTES) if os.path.isdir(os.path.join(base, COPIES)) else ()
     return " ".join(name for name in names if os.path.isfile(os.path.join(base, name)))
 
 
@@ -93,6 +94,15 @@ def _has_metadata(base: str) -> bool:
     return any(body for data in read_log(base, METADATA) for body, _ in islice(read_records(data), 1))
 
 
+def _is_empty(path: str) -> bool:
+    try:
+        return not (os.stat(path).st_size and os.path.isfile(path))
+    except OSError as error:
+        if is_inaccessible(error):
+            raise inaccessible(error, path) from error
+        return True
+
+
 def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool) -> bool:
     """Returns whether the node has forgotten which of its objects are current, so that none may count as such.
 
@@ -119,4 +129,8 @@ def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool)
             "%s/%s and its copy are lost; the node compares its objects with other hosts", base, RECOVERY_STATE
         )
         return True
+    for name in NOTES if host.ending == CRASHED else ():
+        if name in files and _is_empty(os.path.join(base, name)):
+            logger.error("%s/%s is lost after a crash; the node compares its objects with other hosts", base, name)
+            return True
     return forgotten
