@@ -209,8 +209,8 @@ class Run:
 
     # ---- judging
 
-    async def step(self, who, operation, before):
-        method, target, body = self.requests.draw(who, operation, before)
+    async def step(self, who, operation, before, request=None):
+        method, target, body = request or self.requests.draw(who, operation, before)
         status, answer = await self.send(who, method, target, body)
         if status == 202 and isinstance(answer, dict):
             with trio.move_on_after(60):
@@ -362,6 +362,9 @@ def test_two_tenants_and_an_operator(seed, monkeypatch):
         world = await run.read(await run.look())
         for operation in operations:
             world = await run.step(rng.choice(parties), operation, world)
+        for key, volume in list(world.volumes.items()):  # a name may do its harm only when it is given up
+            if (who := run.made_by[key]) != "operator" and volume.name not in run.requests.all_plain:
+                world = await run.step(who, "delete_volume", world, ("DELETE", f"/v1/volumes/{key}?force=true", None))
         assert await run.look() == world
 
         if not run.has_s3:
