@@ -46,7 +46,7 @@ def test_maintenance(cluster: SheepCluster) -> None:
         ("remove 2", 64, "ids change when a node joins or leaves"),
         ("states 127.0.0.9", 64, "the cluster has no host '127.0.0.9'"),
         ("drain NODE", 1, "volumes need 3 zones"),
-        ("drain NODE --disk obj", 64, "not the absolute path of a disk"),
+        ("drain NODE --disk obj", 64, "obj; the disks in use are /"),
     ],
 )
 def test_refusals(cluster: SheepCluster, words: str, code: int, message: str) -> None:

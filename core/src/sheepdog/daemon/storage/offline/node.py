@@ -133,11 +133,11 @@ class StoppedNode:
         """By the rule of the node's start: a label has the recorded generation or the next one."""
         labels = {label.id: (path, label) for path in self.disks if (label := _label(path)).id}
         for path, disk in self._records.items():
-            there, label = labels.pop(disk.id, ("", None))
-            if label is None and not disk.out and disk.generation:
-                self.problems.append(f"the disk {path} is not there; name its directory: {self.base},DISK")
-            elif label is not None and (disk.out or label.generation - disk.generation not in (0, 1)):
-                labels[disk.id] = there, label
+            if disk.id not in labels:
+                if not disk.out and disk.generation:
+                    self.problems.append(f"the disk {path} is not there; name its directory: {self.base},DISK")
+            elif not disk.out and labels[disk.id][1].generation - disk.generation in (0, 1):
+                del labels[disk.id]
         for path, _ in labels.values() if self._records else ():
             self.problems.append(f"the disk {path} is older or newer than {self.base}, or was not in use there")
             self.logs_intact = self.one_age = False
