@@ -81,6 +81,7 @@ class History:
         for _ in range(self.random.randint(1, 4)):
             await self.random.choice((self._absence, self._absence, self._copy, self._outage, self._snapshot))()
             await self._burst()
+        self.members = {node.number for node in simulation.running()}  # of the last epoch
         await self._burst(self._crash_all)
         self.final = [Saved(self.directories.copy(host), host, self._ended[host]) for host in range(hosts)]
 
@@ -250,7 +251,7 @@ def check(history, subset, result):
     unseen_s = UNSEEN_IN_COPY_S if any(one.running for one in subset) else UNSEEN_S
     assert history.wrong_blocks(result, newest - unseen_s, newest) == []
     assert result.code == 1 if result.ranges else result.code in (0, 1)
-    last = [one for one in history.final if one.moment > max(one.moment for one in history.final) - UNSEEN_S]
+    last = [one for one in history.final if one.host in history.members]
     if len({one.host for one in subset}) < len(last) and newest > min(one.moment for one in last):
         assert "cannot show that they hold the cluster's last state" in result.said
     if set(last) <= set(subset) and not any(one.running for one in subset):
