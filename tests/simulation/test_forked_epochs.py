@@ -3,12 +3,13 @@
 import pytest
 import trio
 
+from sheepdog.daemon.admin.admin import FORCE_RECOVER
 from sheepdog.model.settings import Change
 
 from .operations import run
 from .outages import Scene
 from .test_metadata import SUBJECT, serving, texts
-from .test_total_outage import voters  # noqa: F401  a fixture
+from .test_total_outage import GRACE_S, voters  # noqa: F401  a fixture
 
 
 def hang(scene, number):
@@ -28,6 +29,15 @@ async def cut_off(scene, epochs=1):
     assert scene.sheep(2).state.epoch == last
 
 
+async def fork(scene):
+    """Hosts 0 and 1 wait, because the voters know that host 2 has served since. The operator makes them continue."""
+    await scene.crash()
+    await scene.start(0, 1)
+    await trio.sleep(2 * GRACE_S)
+    assert scene.waits(0) and scene.waits(1)
+    await scene.sheep(0).control.sequencer.submit(FORCE_RECOVER)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [(2, 1, 0), (1, 2, 0), (2, 0)], ids=str)
 @pytest.mark.parametrize(("epochs", "skew_s"), [(1, 3600), (2, 0)], ids=["wrong clock", "higher number"])
@@ -38,8 +48,7 @@ def test_the_continued_history_counts(order, epochs, skew_s):
         scene = await Scene(simulation).build(3, 3)
         scene.nodes[2].clock.skew_s = skew_s
         await cut_off(scene, epochs)
-        await scene.crash()
-        await scene.start(0, 1)
+        await fork(scene)
         await simulation.settled()
         await scene.write(b"2")
         await trio.sleep(3)
@@ -62,8 +71,7 @@ def test_changes_that_only_the_absent_host_stored():
         for number in range(20):
             with trio.move_on_after(0.2):
                 await scene.sheep(2).control.settings.change([Change(SUBJECT, b"a", str(number))])
-        await scene.crash()
-        await scene.start(0, 1)
+        await fork(scene)
         await serving(simulation)
         await scene.sheep(0).control.settings.change([Change(SUBJECT, b"a", "acknowledged")])
         await scene.crash()

@@ -190,7 +190,7 @@ async def test_a_deletion_goes_on_after_a_restart(flags):
         await world.until(lambda: not world.space.data_objects(), "the rest to go")
         await world.until(lambda: not again.state.vdis.going, "the end")
         if flags & ClusterFlag.RECYCLE_VID:
-            assert (not world.space.pages, list(again.state.vdis.in_use)) == (True, [])
+            await world.until(lambda: not world.space.pages and not list(again.state.vdis.in_use), "the free vid")
 
 
 async def test_a_deletion_whose_inode_is_lost(monkeypatch):
