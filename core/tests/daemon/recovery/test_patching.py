@@ -63,7 +63,7 @@ class Scene:
         for offset in offsets:
             self.content[offset : offset + BLOCK] = data = random_bytes(offset, BLOCK)
             await made.sheep[present[0]].objects.write(self.oid, offset, data)
-        await until(lambda: not any(made.sheep[number].recovery.missing.todo for number in present))
+        await made.recovered()
 
     async def returned(self):
         await self.world.change(*range(len(self.world.sheep)))
