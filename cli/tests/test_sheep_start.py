@@ -97,9 +97,22 @@ def test_second_sheep_is_refused(tmp_path: Path) -> None:
         first.unlock()
 
 
-def test_failure_long_after_a_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """A start in the background that warns, and fails five seconds later, has the exit code 1."""
-    events = [(0, b"a warning\n"), (5, b"the reason\n"), (0, b"")]  # the delay in seconds, and what the sheep says
+LISTENING = sheep_start.Starter.LISTENING
+
+
+@pytest.mark.parametrize(
+    ("events", "code", "shown"),
+    [
+        ([(0, LISTENING + b"a warning\n"), (5, b"the reason\n"), (0, b"")], 1, "a warning\nthe reason\n"),
+        ([(60, b"a wrong option\n"), (0, b"")], 1, "a wrong option\n"),
+        ([(60, LISTENING), (10, b"refused\n"), (0, b"")], 1, "refused\n"),
+        ([(1, LISTENING), (13, b"")], 0, ""),
+    ],
+    ids=["long after a warning", "on a slow host", "after a slow start", "waits for other nodes"],
+)
+def test_exit_code_of_a_background_start(monkeypatch, capsys, events, code, shown) -> None:
+    """The time for the join begins when the sheep listens. Each event has a delay in seconds and the sheep's words."""
+    events = list(events)
 
     def select(readers: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int]]:
         delay_s, _ = events[0]
@@ -108,8 +121,8 @@ def test_failure_long_after_a_warning(monkeypatch: pytest.MonkeyPatch, capsys: p
     monkeypatch.setattr(sheep_start, "select", SimpleNamespace(select=select))
     monkeypatch.setattr(sheep_start, "os", SimpleNamespace(read=lambda *_: events.pop(0)[1]))
 
-    assert sheep_start._wait_for_start(-1, SheepConfig("/base", ()), terminal=False) == 1
-    assert capsys.readouterr().err == "a warning\nthe reason\n"
+    assert sheep_start._wait_for_start(-1, SheepConfig("/base", ()), terminal=False) == code
+    assert capsys.readouterr().err == shown
 
 
 def test_server_format() -> None:

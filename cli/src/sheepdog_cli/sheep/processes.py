@@ -94,6 +94,7 @@ class Member:
         self.config = config
         self.pid = 0  # none
         self.reader = -1  # what ``Starter`` says in it
+        self.listened = False  # it has opened its disks and ports
         self.ready = False  # it has been a member of the cluster
         self.failed = False  # it could not start so far
         self.code = 0  # of its last end
@@ -132,6 +133,7 @@ class Family:
         self._log_file: sheep_log.RotatingFile | None = None
         self._stopping = False
         self._told = False
+        self._listening = False
         self._wakeup = -1
 
     def run(self) -> int:
@@ -149,6 +151,7 @@ class Family:
                 self._open_log()
                 while any(member.living for member in self._members):
                     self._wait()
+                    self._report_listening()
                     if not (self._told or self._stopping) and all(member.settled for member in self._members):
                         self._told = True
                         self._manager.tell(READY="1", STATUS=f"{len(self._members)} sheep")
@@ -158,6 +161,14 @@ class Family:
             self._manager.close()
             pid_file.remove()
         return max(member.code for member in self._members)
+
+    def _report_listening(self) -> None:
+        """Tells the starting process, once, that every sheep either listens or has failed."""
+        if self._starter is None or self._listening:
+            return
+        self._listening = all(member.listened or member.settled for member in self._members)
+        if self._listening:
+            self._starter.tell(Starter.LISTENING)
 
     def _open_log(self) -> None:
         self._log_file = sheep_log.start(
@@ -233,7 +244,9 @@ class Family:
     def _hear(self, member: Member) -> None:
         """A sheep tells how its start goes on."""
         said = os.read(member.reader, 1 << 16)
-        words, ready, _ = said.partition(Starter.READY)
+        words, listening, ready = Starter.parse(said)
+        if listening:
+            member.listened = True
         if words and self._starter is not None and not self._told:
             self._starter.tell(words)  # at a terminal it has said so itself
         if ready:

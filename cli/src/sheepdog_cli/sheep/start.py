@@ -30,7 +30,9 @@ logger = logging.getLogger(__name__)
 
 LOG_NAME = "sheep.log"
 OBJECTS_NAME = "obj"
-JOIN_S = 12.0  # whoever started the sheep waits no longer for it to become a member: drivers give a reason after 10
+# How long the starting process waits. Until the sheep listens, it can still fail for its options, disks or ports.
+LISTEN_S = 120.0
+JOIN_S = 12.0  # from then on; drivers report after 10 s why they cannot join
 
 
 class StartError(Exception):
@@ -130,10 +132,12 @@ def _wait_for_start(reader: int, config: SheepConfig, *, terminal: bool) -> int:
     expect a successful start to be silent. The log has it in both cases.
     """
     withheld = b""
-    end_s = time.monotonic() + JOIN_S
+    end_s = time.monotonic() + LISTEN_S
     while select.select([reader], [], [], max(0.0, end_s - time.monotonic()))[0]:
         said = os.read(reader, 1 << 16)
-        words, ready, _ = said.partition(Starter.READY)
+        words, listening, ready = Starter.parse(said)
+        if listening:
+            end_s = time.monotonic() + JOIN_S
         if terminal:
             _show(words)
         else:
@@ -158,6 +162,13 @@ class Starter(logging.Handler):
     """The process that started this one and waits for it: it shows warnings and errors until ``ready``."""
 
     READY = b"\0"
+    LISTENING = b"\1"
+
+    @classmethod
+    def parse(cls, said: bytes) -> tuple[bytes, bool, bool]:
+        """Returns the text to show, and whether the sheep has just begun to listen or has become a member."""
+        words, ready, _ = said.partition(cls.READY)
+        return words.replace(cls.LISTENING, b""), cls.LISTENING in words, bool(ready)
 
     def __init__(self, writer: int) -> None:
         super().__init__(logging.WARNING)
@@ -263,11 +274,16 @@ def rotate(log_file: sheep_log.RotatingFile | None) -> None:
 
 
 def _serve(config: SheepConfig, pid_file: PidFile, starter: Starter | None) -> int:
+    def listening() -> None:
+        pid_file.write()
+        if starter is not None:
+            starter.tell(Starter.LISTENING)
+
     try:
         from sheepdog.daemon.process import main
         from sheepdog_cli.sheep.supervision import Supervision
 
-        with closing(Supervision(pid_file.write, starter.ready if starter is not None else None)) as supervision:
+        with closing(Supervision(listening, starter.ready if starter is not None else None)) as supervision:
             return main(config, supervision)
     except SheepdogError as error:
         logger.error("%s", error)
