@@ -83,6 +83,13 @@ def vid_of_name(cluster: SheepCluster, name: str, *, tag: str = "", snap_id: int
         return find_vdi(connection.request, name.encode(), tag=tag.encode(), snap_id=snap_id).vid
 
 
+class _FixedVolume(Volume):
+    """Unlike ``Volume``, QEMU's driver does not ask the sheep for the present vid when a request fails."""
+
+    def _following(self, request):
+        return request()
+
+
 class LiveClient:
     """A client that keeps its vdi open as QEMU does.
 
@@ -93,7 +100,7 @@ class LiveClient:
         self._name = name.encode()
         self._connection = cluster.connect(node, timeout_s=answer_s)
         try:
-            self._volume = Volume(open_vdi(self._connection.request, self._name))
+            self._volume = _FixedVolume(open_vdi(self._connection.request, self._name))
         except BaseException:
             self._connection.close()
             raise
@@ -122,7 +129,7 @@ class LiveClient:
         header = read_object(call, inode_oid(vid), HEADER_BYTES)
         buffer = self._volume.inode.buffer
         buffer[:HEADER_BYTES] = header
-        self._volume = Volume(Inode(call, buffer))
+        self._volume = _FixedVolume(Inode(call, buffer))
 
     def read(self, offset: int, length: int) -> bytes:
         return self._volume.read(offset, length)

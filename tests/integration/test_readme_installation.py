@@ -132,7 +132,7 @@ def site():
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="readme-")))
         base.chmod(0o755)
         installation = Installation(base / "venv")
-        installation.pip("install", "--quiet", ".", cwd=copy_checkout(base / "checkout"))
+        installation.pip("install", "--quiet", "--no-compile", ".", cwd=copy_checkout(base / "checkout"))
         installation.pip("install", "--quiet", "--no-deps", "./examples/store_sqlite", cwd=base / "checkout")
         shutil.rmtree(base / "checkout")
         assert not re.search("pytest|hypothesis|boto3", installation.pip("freeze", cwd=base))
