@@ -1,6 +1,6 @@
 """Plugins that were written for a release are served by later ones as long as the major number of the API is the same.
 
-``plugins_0_1_0/`` has one plugin of each kind, as its author left it then. ``tests/integration/test_plugins.py`` runs
+``plugins_0_1_0/`` has one plugin of each kind, as its author left it then. ``tests/integration/plugins/`` runs
 sheep that are made of them; here they pass the kits of today.
 """
 

@@ -1,6 +1,6 @@
 """Volumes stay on the hosts of their disk class, and move between classes while hosts fail.
 
-The simulated store has no packs, so each host has one class. ``tests/integration/test_disk_classes.py`` mixes them.
+The simulated store has no packs, so each host has one class. The tests of real nodes mix them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The tags and notes of mirrors. ``tests/integration/test_mirrors.py`` has the scenarios with two clusters."""
+"""The tags and notes of mirrors. ``tests/integration/backups/test_mirrors.py`` has the scenarios with two clusters."""
 
 import pytest
 

@@ -6,12 +6,13 @@ import random
 import pytest
 from recovery_scenes import fill
 from scenes import MiB, read_all, vid_of_name, volume
-from test_thin import BLOCK, taken
 
 from sheepdog.daemon.scrub.scrub import UPKEEP_S
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog_store_packs.merging import LAYERS_MIN
+
+from .test_thin import BLOCK, taken
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -22,7 +22,7 @@ from sheepdog.testing.processes.sheep import reserve_port
 pytestmark = [pytest.mark.processes]
 
 MiB = 1 << 20
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 
 
 class Host:

@@ -4,7 +4,7 @@ Whatever is read must be explained by some order of what was written and acknowl
 held while it was made; after a deletion or a rollback nobody who had the volume open reaches the next one of its name;
 and every tag that was acknowledged is there.
 
-    SHEEPDOG_ONE_DISK=seed,seconds pytest tests/integration/test_one_disk.py
+    SHEEPDOG_ONE_DISK=seed,seconds pytest tests/integration/volumes/test_one_disk.py
     ./check --soak 60 -k everybody
 
 runs another, or a longer one, or many with fresh seeds. Threads decide the order, so a seed repeats the choices, not

@@ -17,7 +17,7 @@ from sheepdog.testing.processes.cluster import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
-PROGRAM = Path(__file__).resolve().parents[2] / "examples" / "main_job.py"
+PROGRAM = Path(__file__).resolve().parents[3] / "examples" / "main_job.py"
 CELL = [
     *("--driver", DRIVER),
     *("--store", os.environ.get("SHEEPDOG_TEST_STORE", "plain")),

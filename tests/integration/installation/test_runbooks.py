@@ -24,7 +24,7 @@ from sheepdog.testing.processes.services import missing_service
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 MiB = 1 << 20
 WAIT_S = 300
 IMAGE = random.Random(1).randbytes(5 * MiB)

@@ -4,7 +4,7 @@ The model keeps, for each volume and snapshot, its content and who made each of 
 time between two snapshots of a volume, has one vid, and makes at most one object per index. From that alone follows
 which data objects and ledgers must be on disk, whatever the order of snapshots, clones, rollbacks and deletions was.
 
-    SHEEPDOG_VOLUME_MODEL=seed,examples,steps pytest tests/integration/test_volume_model.py
+    SHEEPDOG_VOLUME_MODEL=seed,examples,steps pytest tests/integration/volumes/test_volume_model.py
 
 runs another sequence; the seed of a failing one is printed with it.
 """

@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 from recovery_scenes import fill, in_place, wipe
 from scenes import MiB, read_all
-from test_thin import BLOCK, SLACK, scatter, taken
 
 from sheepdog.client.connection import Connection
 from sheepdog.client.remote_volumes import ClusterVolumes
@@ -19,6 +18,8 @@ from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+
+from .test_thin import BLOCK, SLACK, scatter, taken
 
 pytestmark = pytest.mark.processes
 

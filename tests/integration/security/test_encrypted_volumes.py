@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes]
 MiB = 1 << 20
 HEADER = 4 * MiB
 PATTERN = b"nobody may read this"
-PAGE = Path(__file__).parents[2] / "docs/encryption.md"
+PAGE = Path(__file__).parents[3] / "docs/encryption.md"
 PROGRAMS = {"qemu-img": "qemu-utils", "fio": "fio", "cryptsetup": "cryptsetup-bin"}
 
 

@@ -14,12 +14,13 @@ from builders import stores
 from on_disk import shards
 from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere
 from scenes import SETUP, pattern, wait_serving
-from test_disks import lose
 
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
+
+from .test_disks import lose
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 

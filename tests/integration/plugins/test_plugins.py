@@ -21,7 +21,7 @@ import pytest
 from sheepdog.client.orders import order
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
-RELEASED = Path(__file__).parents[1] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
+RELEASED = Path(__file__).parents[2] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
 EMPTY = "SHEEPDOG_API = (1, 0)\n"
 BOMB = "raise SystemExit('imported')\n"
 FUTURE = "SHEEPDOG_API = (2, 0)\n"
