@@ -71,15 +71,7 @@ class Timers:
         while True:
             self._kick = anyio.Event()
             now = anyio.current_time()
-            for _ in range(TURN_ACTIONS_MAX):
-                if not self._heap or self._heap[0][0] > now:
-                    break
-                action = heapq.heappop(self._heap)[2]
-                try:
-                    action()
-                except Exception as error:
-                    logger.exception("a receiver failed")
-                    self.failures.append(error)
+            self._call_due(now)
             if not self._heap:
                 await self._kick.wait()
             elif self._heap[0][0] > now:
@@ -87,6 +79,17 @@ class Timers:
                     await self._kick.wait()
             else:
                 await anyio.lowlevel.checkpoint()
+
+    def _call_due(self, now: float) -> None:
+        for _ in range(TURN_ACTIONS_MAX):
+            if not self._heap or self._heap[0][0] > now:
+                break
+            action = heapq.heappop(self._heap)[2]
+            try:
+                action()
+            except Exception as error:
+                logger.exception("a receiver failed")
+                self.failures.append(error)
 
 
 class MemoryNetwork:

@@ -1,6 +1,6 @@
 """A whole cluster in one process, in virtual time, repeatable from one seed.
 
-``simulate(seed, scenario)`` runs ``await scenario(simulation)`` under trio with a mock clock and a seeded scheduler.
+``simulate(seed, scenario)`` runs ``await scenario(simulation)`` under trio with a virtual clock and a seeded scheduler.
 Each sheep is the real ``daemon.sheep.Sheep`` on an in-memory network, cluster service and disk; its worker threads are
 replaced by an executor that does the work after a random virtual delay. A failure says which seed repeats it. ::
 
@@ -30,7 +30,6 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import trio
-import trio.testing
 
 from sheepdog.builtin.copies import sheepdog_redundancy
 from sheepdog.contracts.redundancy import RedundancyFactory
@@ -57,6 +56,7 @@ from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.testing.simulation.client import SimulatedClient
 from sheepdog.testing.simulation.networks import TwoNetworks
 from sheepdog.testing.simulation.stores import SimulatedStore
+from sheepdog.testing.simulation.virtual_time import VirtualClock, VirtualTimers
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest
@@ -100,7 +100,7 @@ def simulate(seed: int, scenario: Callable[[Simulation], Awaitable[T]], **option
 
     try:
         with raising_logged_bugs():
-            return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+            return trio.run(main, clock=VirtualClock())
     except Exception as error:
         raise SimulationFailed(f"seed {seed}: {_first_line(error)}") from error
     finally:
@@ -452,6 +452,8 @@ class Simulation:
         self._manager: Any = None  # Any: trio's type for it is private
 
     async def __aenter__(self) -> Simulation:
+        if isinstance(clock := trio.lowlevel.current_clock(), VirtualClock):
+            self.network.timers = VirtualTimers(clock)
         self._manager = trio.open_nursery()
         self.nursery = await self._manager.__aenter__()
         await self.network.timers.start()
