@@ -1,12 +1,13 @@
 """Shared by all tests of the checkout. Fixtures for real processes come from the pytest plugin that core ships."""
 
+import fcntl
 import gc
 import os
 import re
 from pathlib import Path
 
 import pytest
-from tests import extended, forking
+from tests import extended, forking, summary
 
 CHECKOUT = Path(__file__).resolve().parent
 EXTENDED = extended.read(extended.LIST.read_text())
@@ -49,10 +50,25 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Tests marked ``soak`` run only with ``-m soak``, which is what ``./check --soak`` says."""
     if "soak" in (config.getoption("markexpr") or ""):
         return
-    kept = [item for item in items if item.get_closest_marker("soak") is None]
-    if len(kept) < len(items):
-        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-        items[:] = kept
+    if soaks := [item for item in items if item.get_closest_marker("soak")]:
+        config.hook.pytest_deselected(items=soaks)
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]
+
+
+def pytest_terminal_summary(terminalreporter) -> None:
+    """Writes the line that ``./check`` prints last."""
+    if (path := os.environ.get("SHEEPDOG_TEST_SUMMARY")) and "PYTEST_XDIST_WORKER" not in os.environ:
+        Path(path).write_text(summary.line(terminalreporter.stats), encoding="utf-8")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """The workers import each test file in turn, so that only the first one compiles it and what it imports."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection() -> None:

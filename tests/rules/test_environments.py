@@ -2,6 +2,7 @@
 
 import configparser
 import itertools
+import os
 import re
 import runpy
 import shlex
@@ -10,9 +11,10 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from tests import extended
+from tests import extended, summary
 from tools import ci, venv
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -29,6 +31,7 @@ def pytest_words(environment):
     text = TOX[f"testenv:{environment}"]["commands"]
     while (match := re.search(r"\{\[(.+?)\](\w+)\}", text)) is not None:
         text = text.replace(match[0], TOX[match[1]][match[2]])
+    text = re.sub(r"\{env:\w+:(.*?)\}", r"\1", text)
     return shlex.split(re.sub(r"\{posargs:?(.*?)\}", r"\1", text))
 
 
@@ -49,7 +52,7 @@ def looks_into(words, folder):
 
 def test_every_test_has_an_environment():
     """Whatever its folder and markers are, a test runs in an environment of CI, in extended, or as a soak."""
-    partial = {"backends", "core-alone", "lowest", "newest"}  # these repeat tests under other conditions
+    partial = {"guest", "backends", "core-alone", "lowest", "newest"}  # these repeat tests under other conditions
     names = ["tests", "extended", "soak", *IN_CI.keys() - partial]
     commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
     folders = {
@@ -104,7 +107,7 @@ def test_named_paths_exist():
     assert [one for one in (*tests, *patterns) if not one.startswith("*") and not any(CHECKOUT.glob(one))] == []
 
 
-ALWAYS = ["slow", "conformance", "drivers", "backends"]
+ALWAYS = ["slow", "conformance", "guest", "drivers", "backends"]
 
 
 @pytest.fixture
@@ -164,27 +167,46 @@ def test_the_record_survives_another_history(run_ci, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "static", "tests"),
+    ("words", "tests", "omits"),
     [
-        ("", True, "tests"),
-        ("--quick", True, "quick"),
-        ("--tests-only", False, "tests"),
-        ("--lowest", False, "lowest"),
-        ("-k recovery", False, "tests -- -k recovery"),
-        ("--soak 5 -k everybody", False, "soak -- -k everybody"),
+        ("", "tests", ""),
+        ("--quick", "tests", "(slow or processes)"),
+        ("--lowest", "lowest", ""),
+        ("-k recovery", "tests -- -k recovery", ""),
+        ("--soak 5 -k everybody", "soak -- -k everybody", ""),
     ],
 )
-def test_options_of_check(words, static, tests, monkeypatch):
+def test_options_of_check(words, tests, omits, monkeypatch, capsys):
     """./check hands tox only the words that it got for pytest, and fails if tox does."""
     calls = []
     monkeypatch.setattr(venv, "prepare_process", lambda: None)
     monkeypatch.setattr(venv, "tox", lambda *arguments: calls.append(" ".join(arguments)) or 1)
     monkeypatch.setattr("sys.argv", ["check", *words.split()])
-    monkeypatch.setenv("SHEEPDOG_SOAK_MINUTES", "1")  # so that it is restored
+    for name in ("SHEEPDOG_SOAK_MINUTES", "SHEEPDOG_CHECK_OMITS", "SHEEPDOG_TEST_SUMMARY"):
+        monkeypatch.setenv(name, "")  # so that it is restored
     monkeypatch.setattr(venv, "discard_demo", lambda: None)
 
     assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 1
-    assert calls == ["run-parallel --parallel-no-spinner -m static"] * static + [f"run -e {tests}"]
+    assert (calls, os.environ["SHEEPDOG_CHECK_OMITS"]) == ([f"run -q -e {tests}"], omits)
+    assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED in 0 min ")
+
+
+def test_last_line_of_check():
+    """It counts the tests, and names the packages for lack of which some were skipped."""
+
+    def skip(reason, file=summary.SKIPS_FOR_LACK):
+        return SimpleNamespace(longrepr=(file, 1, f"Skipped: {reason}"))
+
+    passed, broken = {"passed": [None] * 1200}, [SimpleNamespace(nodeid="one")]
+    optional = skip("this store has one disk", "kits/store.py")
+    lacking = ["no etcd (Debian: apt-get install etcd-server)", "qemu-io is not installed", "fio is not installed"]
+    skipped = [*map(skip, lacking), skip("mounting needs root"), optional]
+
+    assert summary.line({**passed, "skipped": [optional]}) == "1,200 tests passed, none skipped for lack of a package"
+    assert summary.line({**passed, "failed": broken, "error": broken, "skipped": skipped}) == (
+        "1,200 tests passed, 1 failed, 3 skipped for lack of packages (apt-get install etcd-server fio qemu-utils), "
+        "1 skipped for lack of root or of something else (-rs lists them)"
+    )
 
 
 @pytest.mark.parametrize(
@@ -201,7 +223,8 @@ def test_check_replaces_only_the_environment_of_the_demo(tmp_path, monkeypatch, 
     monkeypatch.setattr(venv, "VENV", place)
     monkeypatch.setattr(venv, "prepare_process", lambda: None)
     monkeypatch.setattr(venv, "tox", lambda *_: seen.append(place.exists()) or 0)
-    monkeypatch.setattr(sys, "argv", ["check", "--tests-only"])
+    monkeypatch.setattr(sys, "argv", ["check"])
+    monkeypatch.setenv("SHEEPDOG_TEST_SUMMARY", "")  # so that it is restored
 
     assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 0
     assert seen == [stays]

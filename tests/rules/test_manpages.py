@@ -55,7 +55,7 @@ def test_every_command_of_dog():
 def test_groff_is_content(name):
     """The formatter behind man(1) has nothing to warn of."""
     if shutil.which("groff") is None:
-        missing_service("needs groff (Debian: groff)")
+        missing_service("needs groff (Debian: groff-base)")
     command = ["groff", "-man", "-ww", "-z", "-Tutf8", str(manpages.PAGES / name)]
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=60, env={**os.environ, "LC_ALL": "C.UTF-8"}

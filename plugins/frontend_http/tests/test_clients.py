@@ -29,7 +29,7 @@ def run(program, *arguments, environment, ok=True):
     """The program ran and (if ``ok``) succeeded; returns what it printed."""
     path = shutil.which(program)
     if path is None:
-        missing_service(f"{program} is not installed")
+        missing_service(f"no {program} here (Debian: apt-get install {program})")
     result = subprocess.run(
         [path, *map(str, arguments)], capture_output=True, text=True, timeout=100, check=False, env=environment
     )

@@ -51,7 +51,7 @@ def nginx(upstream, parameters):
     """``(status, headers, body) = ask(method, path, body, headers)`` through a private nginx on a Unix socket."""
     program = shutil.which("nginx")
     if program is None:
-        missing_service("nginx is not installed")
+        missing_service("no nginx here (Debian: apt-get install nginx)")
     with tempfile.TemporaryDirectory(prefix="nginx-") as directory:  # short, for the path of the socket
         root = Path(directory)
         temporary = "".join(
