@@ -5,6 +5,9 @@ public interface for that. The classes here give each private attribute a name, 
 overrides a hook. They hold no rules of their own. The version is pinned, and ``tests/test_raft_library.py`` fails when
 a private name that is used here disappears or takes other arguments.
 
+The library's ``monotonic`` is the raw clock of the hardware. NTP corrects ``time.monotonic``, so the two are
+minutes apart after some months, and code that reads or sets the library's times must not use that one.
+
 ``Any`` stands for the library's nodes, connections and messages, which are not typed.
 """
 
@@ -21,6 +24,7 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.encryptor import getEncryptor
 from pysyncobj.journal import MemoryJournal
+from pysyncobj.monotonic import monotonic
 from pysyncobj.node import TCPNode
 from pysyncobj.poller import POLL_EVENT_TYPE
 from pysyncobj.tcp_connection import CONNECTION_STATE
@@ -39,6 +43,7 @@ __all__ = [
     "check_reads",
     "execute",
     "getEncryptor",
+    "monotonic",
     "replicated",
 ]
 
@@ -200,7 +205,7 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
 
     @property
     def election_deadline_s(self) -> float:
-        """When this server becomes a candidate, by ``time.monotonic``."""
+        """When this server becomes a candidate, by ``monotonic``."""
         return float(self._SyncObj__raftElectionDeadline)
 
     @election_deadline_s.setter
@@ -316,7 +321,7 @@ class LibraryTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         return self._connections.get(node)
 
     def connecting_since_s(self, node: Any) -> float | None:
-        """When the attempt to connect began, by ``time.monotonic``; None if none is under way."""
+        """When the attempt to connect began, by ``monotonic``; None if none is under way."""
         connection = self.connection_to(node)
         if connection is None or connection.state != CONNECTION_STATE.CONNECTING:
             return None

@@ -16,11 +16,10 @@ import ipaddress
 import logging
 import socket
 import struct
-import time
 from collections.abc import Callable
 from typing import Any
 
-from sheepdog_cluster_raft.library import LibraryTransport, check_reads
+from sheepdog_cluster_raft.library import LibraryTransport, check_reads, monotonic
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +94,7 @@ class GuardedTransport(LibraryTransport):
         """
         if not self.listener_is_closed:
             return
-        now_s = time.monotonic()
+        now_s = monotonic()
         if now_s - self._tried_s < LISTEN_AGAIN_S:
             return
         try:
@@ -133,13 +132,13 @@ class GuardedTransport(LibraryTransport):
     def accepted(self, conn: Any) -> None:
         super().accepted(conn)
         bound(conn, lambda: not self.is_stranger(conn))
-        self._since_s[conn] = time.monotonic()
+        self._since_s[conn] = monotonic()
         self._dismiss()
 
     def _dismiss(self) -> None:
         """Strangers that are too many, or take too long, are gone."""
         self._since_s = {conn: since for conn, since in self._since_s.items() if self.is_stranger(conn)}
-        now_s = time.monotonic()
+        now_s = monotonic()
         for number, (conn, since_s) in enumerate(list(self._since_s.items())):
             if now_s - since_s > STRANGER_S or len(self._since_s) - number > STRANGERS_MAX:
                 conn.disconnect()
@@ -149,7 +148,7 @@ class GuardedTransport(LibraryTransport):
         self._keep_listening()
         if self._since_s:
             self._dismiss()
-        if time.monotonic() - self._tended_s >= KEEPALIVE_S:
+        if monotonic() - self._tended_s >= KEEPALIVE_S:
             self._tend()
 
     def _tend(self) -> None:
@@ -158,7 +157,7 @@ class GuardedTransport(LibraryTransport):
         The library closes a connection that was idle for some seconds when it next sends over it, which loses the first
         request for a vote. And it leaves an attempt to connect to the kernel, whose pauses grow to half a minute.
         """
-        now_s = self._tended_s = time.monotonic()
+        now_s = self._tended_s = monotonic()
         for node in self.nodes:
             since_s = self.connecting_since_s(node)
             if since_s is None:

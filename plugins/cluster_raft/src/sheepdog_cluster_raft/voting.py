@@ -18,12 +18,11 @@ nor stands until its log is as new as it was, unless it is the only voter.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
-from sheepdog_cluster_raft.library import LibraryServer, TCPNode
+from sheepdog_cluster_raft.library import LibraryServer, TCPNode, monotonic
 from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
 
@@ -99,11 +98,11 @@ class VotingLog(LibraryServer):
 
     @property
     def _is_led(self) -> bool:
-        return bool(self.is_leader or time.monotonic() - self._led_s < self.conf.raftMinTimeout)
+        return bool(self.is_leader or monotonic() - self._led_s < self.conf.raftMinTimeout)
 
     def _look_for_leader(self) -> None:
         """Asks the other voters, and puts off our candidacy until a majority has no leader."""
-        now_s = time.monotonic()
+        now_s = monotonic()
         due = self.votes and self.election_deadline_s < now_s + PRE_VOTE_S
         if now_s - self._asked_s > (PRE_VOTE_S if due else self.conf.raftMinTimeout):
             self._asked_s = now_s
@@ -125,12 +124,12 @@ class VotingLog(LibraryServer):
         super().disconnected(node)
         if node == self.leader:
             self._led_s = -math.inf
-            soon_s = time.monotonic() + self._stagger_s
+            soon_s = monotonic() + self._stagger_s
             self.election_deadline_s = min(self.election_deadline_s, soon_s)
 
     def send_entries(self) -> None:
         """The library calls this with every tick. Without news it is a heartbeat, and most of those can be left out."""
-        now_s, (sent_s, committed) = time.monotonic(), self._sent
+        now_s, (sent_s, committed) = monotonic(), self._sent
         behind = self.has_unsent_entries()
         if behind or committed != self.raftCommitIndex or now_s - sent_s > self.conf.raftMinTimeout / HEARTBEATS:
             self._sent = (now_s, self.raftCommitIndex)
@@ -151,11 +150,11 @@ class VotingLog(LibraryServer):
         elif message["type"] == THESE_VOTERS:
             # We could never follow the leader of an older term. Release 1.1 does not say whether it has one.
             leaderless = message.get("led_in", -1) < self.raftCurrentTerm
-            self._leaderless = {**self._leaderless, node.id: time.monotonic() if leaderless else -math.inf}
+            self._leaderless = {**self._leaderless, node.id: monotonic() if leaderless else -math.inf}
             self._admit(self._guests.union(message["voters"]))
         elif message["type"] != "request_vote" or not self.abstains:
             if message["type"] == "append_entries" and message["term"] >= self.raftCurrentTerm:
-                self._led_s, self._leaderless = time.monotonic(), {}
+                self._led_s, self._leaderless = monotonic(), {}
                 self._admit(self._guests & {node.id})
             super().receive(node, message)
 
