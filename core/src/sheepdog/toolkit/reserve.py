@@ -94,6 +94,7 @@ class NoteFile:
         try:
             if os.fstat(self._fd).st_size != length:
                 os.ftruncate(self._fd, length)
+                os.fsync(self._fd)  # after a power loss, an empty file would count as a lost one
             self._reserve.use(lambda: os.posix_fallocate(self._fd, 0, length if reserved is None else reserved))
         except OSError as error:
             if error.errno not in FULL:
