@@ -66,9 +66,9 @@ class Guest:
         for block, numbers in self._decode(first, data):
             self.history.check(block, numbers, began, ended)
 
-    def inherit(self, image: bytes) -> None:
-        """The disk begins as a clone of this image, which another guest has checked."""
-        for block, numbers in self._decode(0, image):
+    def inherit(self, image: bytes, first: int = 0) -> None:
+        """From block ``first`` on, the disk begins as a clone of this image, which another guest has checked."""
+        for block, numbers in self._decode(first, image):
             for written in [self.history.begin(block, number) for number in numbers]:
                 self.history.acknowledged(written)
 

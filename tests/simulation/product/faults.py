@@ -1,0 +1,218 @@
+"""The faults. Each is a method that runs in a thread of its own, and returns when the fault is over."""
+
+from . import limits
+from .hosts import PORT, RAFT_PORT
+from .plan import FAULTS, WITNESS
+from .system.kernel import Waiters, kernel, sleep
+from .system.network import network
+from .system.storage import FLUSH_S, PAGE
+
+DAMAGE = ("bad_bits", "missing_files")
+HARMLESS = ("outage", "wrong_clock")  # they expose no host
+DURATIONS_S = (0.3, 1, 1, 3, 3, 7, 7, 12)  # the cluster drops a silent member after 5 s
+DAY_S = 86400
+
+
+class Faults:
+    def __init__(self, world, chance):
+        self.world, self.random = world, chance
+
+    def inject(self):
+        """Runs one fault of the plan, unless the limits allow none."""
+        world, names = self.world, self.world.plan.faults
+        for name in self.random.choices(names, [FAULTS[name] for name in names], k=10):
+            host = self.random.choice([host for host in world.hosts if not host.removed])
+            if name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE):
+                if name not in HARMLESS:
+                    world.exposed.add(host.name)
+                if name in DAMAGE:
+                    world.damaged.add(host.name)
+                world.count("fault", name)
+                getattr(self, name)(host)
+                return
+
+    def _last(self):
+        """The fault lasts for a while. The guests are busy when it ends."""
+        sleep(self.random.choice(DURATIONS_S) * self.random.uniform(0.7, 1.3))
+        self.world.burst(3)
+
+    def _strike(self, host, what, action):
+        """Calls the action while the guests are busy, mostly between two system calls of the host."""
+        done, waiters = [], Waiters()
+
+        def once():
+            if not done:
+                done.append(True)
+                self.world.note(what)
+                action()
+                waiters.wake_all()
+
+        self.world.burst()
+        if self.random.random() < 0.7:
+            host.set_trap(self.random.randint(1, self.random.choice((10, 40, 150))), once)
+            waiters.wait_for(lambda: done, 2.0)
+        else:
+            sleep(self.random.uniform(0, 0.03))
+        once()
+
+    # ---- processes and power
+
+    def _cut(self, *hosts):
+        survival = self.random.choice(self.world.plan.survivals)
+        for host in hosts:
+            host.cut_power(survival)
+
+    def power_cut(self, host):
+        """Sometimes the power fails again while the node starts."""
+        for _ in range(self.random.choice((1, 1, 1, 2))):
+            self._strike(host, f"power cut on {host.name}", lambda: self._cut(host))
+            self._last()
+            self.world.note(f"{host.name} has power")
+            host.restore_power()
+
+    def outage(self, host):
+        hosts = list(self.world.hosts)
+        self._strike(host, "power cut on all hosts", lambda: self._cut(*hosts))
+        for one in self.random.sample(hosts, len(hosts)):
+            sleep(self.random.choice((0, 0.1, 1)))
+            self.world.note(f"{one.name} has power")
+            one.restore_power()
+
+    def _hold(self, nodes):
+        for node in nodes:
+            node.held += 1
+        self._last()
+        for node in nodes:
+            while node.process is not None and node.terminating:
+                sleep(0.1)
+            node.held -= 1
+            node.start()
+
+    def kill(self, host):
+        nodes = self.random.sample(host.nodes, self.random.randint(1, len(host.nodes)))
+        for _ in range(self.random.choice((1, 1, 1, 2))):
+            self._strike(host, f"kill {[node.name for node in nodes]}", lambda: [node.kill() for node in nodes])
+            self._hold(nodes)
+
+    def terminate(self, host):
+        self._strike(host, f"terminate {host.name}", lambda: [node.terminate() for node in host.nodes])
+        self._hold(host.nodes)
+
+    def pause(self, host):
+        stopped = []
+
+        def stop():
+            stopped.extend(node.process for node in host.nodes if node.process is not None)
+            for process in stopped:
+                process.stopped = True
+
+        self._strike(host, f"pause {host.name}", stop)
+        self._last()
+        self.world.note(f"{host.name} continues")
+        for process in stopped:
+            process.resume()
+
+    # ---- the network
+
+    def _drop(self, host, what, rule):
+        self._strike(host, what, lambda: network.rules.append(rule))
+        self._last()
+        self.world.note(f"end of: {what}")
+        network.rules.remove(rule)
+
+    def block_port(self, host):
+        """A firewall drops the packets to one port, on their way into the host or out of it."""
+        blocked, inbound = self.random.choice((PORT, RAFT_PORT)), self.random.random() < 0.5
+
+        def rule(source, target, port):
+            return port == blocked and (target if inbound else source) is host
+
+        self._drop(host, f"block port {blocked} {'into' if inbound else 'out of'} {host.name}", rule)
+
+    def cut_off(self, host):
+        how = self.random.choice(("isolated", "deaf", "mute"))
+
+        def rule(source, target, _):
+            return (target is host and how != "mute") or (source is host and how != "deaf")
+
+        self._drop(host, f"{host.name} is {how}", rule)
+
+    # ---- disks
+
+    def _disk(self, host):
+        path = self.random.choice(list(host.disks))
+        return f"{host.name}:{path}", host.disks[path]
+
+    def slow_disk(self, host):
+        (name, disk), flush_s = self._disk(host), self.random.choice((0.05, 0.3, 2.0))
+        self._strike(host, f"{name} flushes in {flush_s} s", lambda: setattr(disk, "flush_s", (flush_s / 2, flush_s)))
+        self._last()
+        self.world.note(f"{name} is fast")
+        disk.flush_s = FLUSH_S
+
+    def hanging_disk(self, host):
+        (name, disk), how = self._disk(host), self.random.choice(("device", "frozen"))
+        self._strike(host, f"{name} hangs ({how})", lambda: setattr(disk, "hangs", how))
+        self._last()
+        self.world.note(f"{name} responds")
+        disk.respond()
+
+    def full_disk(self, host):
+        (name, disk), left = self._disk(host), self.random.choice((0, 0, 20, 2000))
+
+        def fill():
+            disk.foreign_pages = disk.total_pages - disk.used_pages - left
+            self.world.full_until_s = max(self.world.full_until_s, kernel.now + 2 * max(DURATIONS_S))
+
+        self._strike(host, f"{name} has {left} pages left", fill)
+        self._last()
+        self.world.note(f"{name} has room")
+        disk.foreign_pages = 0
+
+    def _victims(self, host, usable):
+        """One or two files. Half of them are packs, which have most of a real node's bytes."""
+        found = [
+            (path, file) for path, file in host.node_files() if usable(file) and limits.may_damage(self.world, path)
+        ]
+        packs = [one for one in found if one[0].endswith(".pack")]
+        count = self.random.choice((1, 1, 2)) if found else 0
+        chosen = [self.random.choice(packs if packs and self.random.random() < 0.5 else found) for _ in range(count)]
+        return dict(chosen).items()
+
+    def _damage(self, host, action):
+        """While the nodes run, or between a kill and their next start."""
+        if host.layout == WITNESS or self.random.random() < 0.6:
+            self._strike(host, f"damage on {host.name}", action)
+        else:
+            self._strike(host, f"kill {host.name}", lambda: [node.kill() for node in host.nodes])
+            action()
+        self.world.burst()
+
+    def bad_bits(self, host):
+        def flip():
+            for path, file in self._victims(host, lambda file: any(map(any, file.pages.values()))):
+                page = self.random.choice([page for page, content in sorted(file.pages.items()) if any(content)])
+                offset = page * PAGE + self.random.randrange(len(file.pages[page].rstrip(b"\0")))
+                self.world.note(f"bad bit in {host.name}:{path} at {offset}")
+                file.flip_bit(offset)
+
+        self._damage(host, flip)
+
+    def missing_files(self, host):
+        def remove():
+            for path, _ in self._victims(host, bool):
+                self.world.note(f"{host.name}:{path} is missing")
+                host.remove(path)
+
+        self._damage(host, remove)
+
+    def wrong_clock(self, host):
+        """The clock jumps, and may stay wrong for the rest of the run."""
+        error_s = self.random.choice((-1, 1)) * self.random.choice((5, 3600, 30 * DAY_S, 3650 * DAY_S))
+        self._strike(
+            host, f"the clock of {host.name} is off by {error_s} s", lambda: setattr(host, "clock_error_s", error_s)
+        )
+        if self.random.random() < 0.5:
+            self._last()
+            self.world.note(f"the clock of {host.name} is right")
+            host.clock_error_s = 0

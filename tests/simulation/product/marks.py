@@ -1,0 +1,63 @@
+"""Reads the logs of the nodes: it counts the rare branches that they reach, and fails the run for signs of a bug.
+
+A *mark* is the name of a rare event. The simulated hardware counts its own, and ``LOGGED`` names those of the product
+by their log lines, so the product needs no code for them. A test that exists for a branch requires its mark.
+"""
+
+import logging
+import re
+from functools import cache
+
+from sheepdog.errors import SheepdogError
+
+from .system.kernel import kernel
+
+LOGGED = {
+    "the write log is replayed": r"journal: replayed",
+    "a damaged write log is given up": r"the node does not replay this log",
+    "a state file is restored": r"restoring it from",
+    "a node leaves for a hanging disk": r"leaving the cluster for now",
+    "a dead process is expelled": r"is dead: its process has exited",
+    "a silent member is dropped": r"is dead: no heartbeat",
+    "a node joins again": r"the session with the cluster ended",
+    "a follower becomes a voter": r"becomes a raft voter",
+    "a voter has lost entries": r"the raft log in %s has lost entries",
+    "a voter cannot write": r"this voter stops responding",
+}
+ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run to run
+BUGS = re.compile(r"copy of the log of .* differs|truncating already-applied|raft log entry \d+ is invalid")
+DAMAGE = re.compile(r"damaged|corrupt|lacks acknowledged|has lost entries|older copy|lost its stamp|is too short")
+"""No node may say this unless the run has damaged a file."""
+
+
+@cache
+def _marks_of(template):
+    return [name for name, pattern in LOGGED.items() if re.search(pattern, template)]
+
+
+class LogReader(logging.Handler):
+    def __init__(self, world):
+        super().__init__()
+        self._world = world
+
+    def handle(self, record):
+        text = ADDRESS.sub("", record.getMessage())
+        self.write(text)
+        kernel.marks.update(_marks_of(str(record.msg)))
+        if record.levelno >= logging.ERROR:
+            kernel.current.process.private.get("errors", []).append(text)
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None and not isinstance(error, SheepdogError):
+            error.add_note(f"{kernel.current.process.name} has logged: {text}")
+            kernel.fail(error)
+        elif BUGS.search(text) or (
+            record.levelno >= logging.WARNING and not self._world.damaged and DAMAGE.search(text)
+        ):
+            kernel.fail(AssertionError(f"{kernel.current.process.name} has logged: {text}"))
+
+    def write(self, text):
+        """It also takes the place of stdout and stderr."""
+        self._world.log(f"{kernel.current.process.name if kernel.current else ''}: {text.rstrip()}")
+
+    def isatty(self):
+        return False

@@ -1,0 +1,85 @@
+"""What a seed draws before its run: the shape of the cluster, and the kinds of faults and commands."""
+
+import random
+from dataclasses import dataclass, replace
+
+KiB, MiB = 1 << 10, 1 << 20
+PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES, WITNESS = "one disk", "data disk", "two data disks", "two nodes", "witness"
+REDUNDANCIES = {"2": (2, 1), "3": (3, 2), "2:1": (3, 1), "2:2": (4, 2), "4:1": (5, 1), "4:2": (6, 2)}
+"""The hosts that each needs, and how many of them may fail."""
+FAULTS = {
+    "power_cut": 5, "outage": 3, "kill": 4, "terminate": 1, "pause": 1, "block_port": 4, "cut_off": 2, "slow_disk": 2,
+    "hanging_disk": 2, "full_disk": 2, "bad_bits": 3, "missing_files": 3, "wrong_clock": 2,
+}  # fmt: skip
+COMMANDS = {
+    "snapshot": 6, "clone": 3, "create": 1, "delete": 1, "delete_snapshot": 2, "resize": 2, "roll_back": 2, "move": 1,
+    "join": 2, "drain": 2, "plug": 1, "drain_disk": 1, "maintenance": 1,
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Plan:
+    """
+    :param hosts: the layout of each host of the first cluster.
+    :param redundancies: the cluster's default, and others that volumes may have.
+    :param block_bytes: the unit of the guests' requests.
+    :param log_bytes: of a node's write log.
+    :param raft_entries: a Raft server takes a snapshot after so many.
+    :param survivals: for each power cut, one of these is the probability that something unflushed survives.
+    :param planted: the name of a bug in ``planted``.
+    """
+
+    seed: int
+    hosts: tuple[str, ...]
+    redundancies: tuple[str, ...]
+    faults: tuple[str, ...]
+    commands: tuple[str, ...]
+    rounds: int
+    object_bytes: int
+    block_bytes: int
+    grace_s: int
+    log_bytes: int
+    raft_entries: int
+    cache_misses: float
+    survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
+    planted: str = ""
+
+    @classmethod
+    def draw(cls, seed, **fixed):
+        """Each run leaves out some faults and commands, so that the others meet more often.
+
+        :param fixed: fields that a test does not leave to the seed.
+        """
+        chance = random.Random(f"plan {seed}")
+        count = chance.choices((2, 3, 4, 5, 6, 7), (7, 11, 5, 1.2, 0.6, 0.3))[0]
+        hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1), k=count)
+        fitting = [name for name, (needed, _) in REDUNDANCIES.items() if needed <= count]
+        weights = [REDUNDANCIES[name][0] ** 2 * (2 if name == "3" else 1) for name in fitting]
+        if count < 7 and chance.random() < (0.8 if count == 2 else 0.1):
+            hosts.append(WITNESS)
+        plan = cls(
+            seed,
+            tuple(hosts),
+            tuple(dict.fromkeys(chance.choices(fitting, weights, k=chance.choice((1, 1, 2))))),
+            faults=tuple(name for name in FAULTS if chance.random() < 0.5) or ("power_cut",),
+            commands=tuple(name for name in COMMANDS if chance.random() < 0.6) or ("snapshot",),
+            rounds=chance.choice((1, 1, 2)),
+            object_bytes=chance.choice((MiB,) * 5 + (4 * MiB,)),
+            block_bytes=chance.choice((4096, 4096, 4096, 512)),
+            grace_s=chance.choice((2, 5, 600)),
+            log_bytes=chance.choice((512 * KiB, 512 * KiB, 4 * MiB)),
+            raft_entries=chance.choice((40, 200, 5000)),
+            cache_misses=chance.choice((0.0, 0.1, 0.9)),
+        )
+        return replace(plan, **fixed)
+
+    @property
+    def tolerance(self):
+        """Every volume survives the loss of so many hosts."""
+        return min(REDUNDANCIES[name][1] for name in self.redundancies)
+
+    @property
+    def features(self):
+        """Words for the statistics of a hunt."""
+        count = sum(layout != WITNESS for layout in self.hosts)
+        return [f"{count} hosts", *dict.fromkeys(self.hosts), *(f"redundancy {name}" for name in self.redundancies)]

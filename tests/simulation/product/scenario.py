@@ -1,0 +1,138 @@
+"""One run: the operator builds the cluster, and then gives commands during rounds of faults.
+
+After each round the cluster must become healthy, and serve all data. At the end, every host reads everything.
+"""
+
+import re
+
+from sheepdog.daemon.identity import ACCEPT_FILE
+from sheepdog.errors import SheepdogError
+
+from .commands import Operator
+from .faults import Faults
+from .guests import read_image
+from .plan import WITNESS
+from .system.kernel import kernel, sleep
+
+WINDOW_S = (0.05, 1.0, 6.0)  # the faults and commands of a round begin within one of these times
+FOLLOW_UP = 0.4  # so many faults are followed by another one while the nodes join and recover
+
+
+class Scenario:
+    def __init__(self, world):
+        self.world, self.random = world, world.random("scenario")
+        self.operator = Operator(world)
+
+    def run(self):
+        world, operator = self.world, self.operator
+        operator.init()
+        operator.add_hosts(world.plan.hosts[1:])
+        operator.create()
+        self._wait_for_guests()
+        if self.random.random() < 0.5:
+            operator.snapshot()
+        self._heal()
+        if self.random.random() < 0.7:  # the cluster is not new, so the kernels have written everything back
+            for disk in [disk for host in world.hosts for disk in host.disks.values()]:
+                disk.sync()
+        for _ in range(world.plan.rounds):
+            self._round()
+            self._heal()
+            self._read_everything([self.random.choice(world.members())])
+        self._finish()
+
+    def _wait_for_guests(self):
+        for volume in self.world.volumes:
+            for guest in volume.guests:
+                guest.wait_until_idle()
+
+    def _round(self):
+        world, chance = self.world, self.random
+        world.reckless, window_s = chance.random() < 0.3, chance.choice(WINDOW_S)
+
+        def fault(own):
+            sleep(own.uniform(0, window_s))
+            Faults(world, own).inject()
+            if own.random() < FOLLOW_UP:
+                for _ in range(own.randint(1, 2 * len(world.hosts))):
+                    world.status_changed.wait(1.5)
+                Faults(world, own).inject()
+
+        count = chance.choice((1, 1, 2, 2, 3))
+        threads = [world.operator.spawn(fault, world.random(chance.random())) for _ in range(count)]
+        threads.append(world.operator.spawn(self._give_commands, window_s))
+        while not all(thread.ended for thread in threads):
+            self._help_nodes()
+            sleep(0.25)
+
+    def _give_commands(self, window_s):
+        for _ in range(self.random.randint(1, 3)):
+            sleep(self.random.uniform(0, window_s / 2))
+            self.operator.command()
+        if self.operator.draining:
+            self.operator.remove()
+
+    def _help_nodes(self):
+        """Does what a node with damaged files says when it refuses to start."""
+        for node in self.world.nodes():
+            host = node.host
+            if node.failures and node.process is None and host.name in self.world.damaged:
+                said = "\n".join(node.errors)
+                node.errors.clear()
+                if found := re.search(r"rm -rf (\S+) (\S+)", said):
+                    self.world.note(f"the operator removes the Raft log of {node.name}")
+                    for path in {path for path, _ in host.node_files()}.intersection(found.groups()):
+                        host.remove(path)
+                elif found := re.search(rf"touch (/\S+/{ACCEPT_FILE})", said):
+                    self.world.note(f"the operator creates {host.name}:{found[1]}")
+                    host.write(found[1], "")
+
+    def _is_whole(self):
+        self._help_nodes()
+        nodes = self.world.nodes()
+        statuses = {node.status for node in nodes}
+        return len(statuses) == 1 and statuses.pop().endswith(f", {len(nodes)} sheep")
+
+    def _heal(self):
+        world, problems = self.world, []
+        moments = [(volume.history, volume.history.now()) for volume in world.volumes]
+
+        expected = ["clock"] * any(host.clock_error_s for host in world.hosts)
+
+        def is_healthy():
+            if not self._is_whole():
+                problems[:] = ["not all nodes serve"]
+                return False
+            try:
+                health = self.operator.call("health")
+            except SheepdogError as error:
+                problems[:] = [repr(error)]
+            else:
+                problems[:] = [one.text for one in health.problems if one.severity and one.about not in expected]
+            if problems:
+                world.log(f"not healthy: {problems}")
+                sleep(1)
+            return not problems and self._is_whole()
+
+        world.until(is_healthy, lambda: f"a healthy cluster: {problems}", pause_s=0.2)
+        world.note("healthy")
+        world.exposed = set(world.damaged)
+        for history, moment in moments:
+            history.settle(moment)
+
+    def _read_everything(self, hosts):
+        images = [*self.world.volumes, *self.world.snapshots]
+        spawn = self.world.operator.spawn
+        for thread in [spawn(read_image, self.world, image, host) for image in images for host in hosts]:
+            thread.join()
+
+    def _finish(self):
+        world = self.world
+        for guest in [guest for volume in world.volumes for guest in volume.guests]:
+            guest.stop()
+        self._read_everything(world.members())
+        nodes = [node for node in world.nodes() if node.host.layout != WITNESS]
+        for node, result in zip(nodes, self.operator.scrub(nodes), strict=True):
+            assert not result["unrepairable"], f"the scrub of {node.name} cannot repair {result['unrepairable']}"
+            assert world.damaged or not result["found"], f"the scrub of {node.name} finds damage that nothing has done"
+            kernel.marks["the scrub repairs a shard"] += result["repaired"]

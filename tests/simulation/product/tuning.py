@@ -1,0 +1,80 @@
+"""Settings of the product that differ in the simulation, to make a seed cheap or a rare branch frequent."""
+
+import hashlib
+import types
+from functools import cache, partial
+
+import pysyncobj.tcp_connection
+import xxhash
+
+from sheepdog import plugins
+from sheepdog.daemon import process
+from sheepdog.daemon.storage import opening
+from sheepdog.toolkit import huge_pages
+from sheepdog.toolkit.net import tcp
+from sheepdog_cluster_raft import keyring, library
+
+
+class NoCipher:
+    """Raft's messages keep their time stamps, but are not encrypted."""
+
+    def encrypt_at_time(self, data, time_s):
+        return time_s.to_bytes(8, "big") + data
+
+    def extract_timestamp(self, token):
+        return int.from_bytes(token[:8], "big")
+
+    def decrypt(self, token):
+        return token[8:]
+
+
+class QuickDigest:
+    """Nodes compare replicas by SHA-1, which would take a sixth of a run."""
+
+    def __init__(self, data=b"", **_):
+        self._state = xxhash.xxh3_128(data)
+        self.update = self._state.update
+
+    def digest(self):
+        return self._state.digest() + bytes(4)
+
+    def hexdigest(self):
+        return self.digest().hex()
+
+
+class NoLoopWatch:
+    def __enter__(self):
+        """It would watch the real thread."""
+
+    def __exit__(self, *_):
+        pass
+
+
+def _replace(owner, name, value):
+    assert hasattr(owner, name), f"{owner} has no {name} any more"
+    setattr(owner, name, value)
+
+
+@cache
+def _plugins(*kinds, real=plugins.list_plugins):
+    return real(kinds)
+
+
+def prepare():
+    """Does once what each start of a node would repeat."""
+    _plugins("store")
+
+
+def tune(plan):
+    _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
+    _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
+    _replace(keyring, "_fernet", lambda _, cipher=NoCipher(): cipher)  # noqa: B008  one is enough
+    _replace(pysyncobj.tcp_connection, "zlib", types.SimpleNamespace(compress=lambda data, _: data, decompress=bytes))
+    _replace(hashlib, "sha1", QuickDigest)
+    _replace(plugins, "list_plugins", lambda kinds: _plugins(*kinds))
+    # These act on the real process and its memory.
+    for name in ("keep_freed", "keep_started", "give_back"):
+        _replace(process, name, lambda: None)
+    _replace(process, "LoopWatch", NoLoopWatch)
+    _replace(tcp, "cut", lambda _: None)
+    _replace(huge_pages._supply, "plenty", lambda: False)

@@ -1,0 +1,72 @@
+"""The state of one run, which the guests, the commands and the faults share."""
+
+import itertools
+import random
+
+from .system.kernel import Host, Process, Waiters, kernel, sleep
+from .system.network import network
+
+HEAL_S = 120.0  # for the cluster to do anything, once the faults are over
+
+
+class World:
+    def __init__(self, plan):
+        self.plan = plan
+        self.numbers = itertools.count(1)
+        self.hosts, self.volumes, self.snapshots = [], [], []
+        self.voters = 1
+        self.exposed, self.damaged = set(), set()  # names of hosts, see ``limits``
+        self.leaving = set()  # the hosts that the operator is removing
+        self.status_changed = Waiters()  # of any node
+        self.reckless = False  # this round may expose more hosts than the redundancy tolerates
+        self.full_until_s = float("-inf")
+        self.history, self.lines = [], []
+        """What the operator and the faults did; and that together with the requests and the logs of all nodes."""
+        desk = network.hosts["10.0.0.250"] = Host("desk", "10.0.0.250")
+        self.operator = Process(desk, "operator")
+
+    def random(self, purpose):
+        """Each actor has its own source, so that a change of timing in the product keeps most of a seed's script."""
+        return random.Random(f"{purpose} {self.plan.seed}")
+
+    def log(self, text):
+        self.lines.append(f"{kernel.now:10.6f} {text}")
+
+    def note(self, text):
+        self.log(f"== {text}")
+        self.history.append(f"{kernel.now:8.3f} {text}")
+
+    def count(self, kind, name):
+        kernel.marks[f"{kind} {name}"] += 1
+
+    def members(self):
+        return [host for host in self.hosts if host.joined and not host.removed]
+
+    def nodes(self):
+        return [node for host in self.hosts if not host.removed for node in host.nodes]
+
+    def burst(self, batches=6):
+        for volume in self.volumes:
+            for guest in volume.guests:
+                guest.burst(batches)
+
+    def until(self, condition, what, pause_s=0.1):
+        """Returns the first true result of ``condition()``.
+
+        :param what: a text, or a function that makes one.
+        """
+        began_s = kernel.now
+        while not (result := condition()):
+            if kernel.now > began_s + HEAL_S:
+                states = "; ".join(f"{node.name}: {node.status or 'down'}" for node in self.nodes())
+                raise AssertionError(f"waiting in vain for {what() if callable(what) else what}\n{states}")
+            sleep(pause_s + (kernel.now - began_s) / 10)
+        return result
+
+    def node_exited(self, node, code):
+        """A node may end by itself only if its own disk gives it a reason."""
+        self.note(f"{node.name} exits with {code}")
+        if node.host.removed or node.terminating or node.host.name in self.leaving:
+            return
+        full = any(disk.foreign_pages for disk in node.host.disks.values())
+        assert code and (full or node.host.name in self.damaged), f"{node.name} exits by itself with {code}"

@@ -1,0 +1,104 @@
+"""Fixed seeds of the simulation in ``product``, and the proofs that it repeats and that it finds bugs.
+
+A change of the product changes what a seed does. So a test that needs a rare event names it, and runs further seeds
+until one has reached it. Every seed on the way must pass.
+"""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from .product.plan import DATA_DISK, PLAIN, TWO_DISKS, TWO_NODES, WITNESS, Plan
+from .product.runner import CHECKOUT, Runner
+
+SEEDS = range(1, 13)
+THREE, TWO = (PLAIN,) * 3, (PLAIN, PLAIN, WITNESS)
+SMALL = {"rounds": 1, "object_bytes": 1 << 20, "commands": ("snapshot",)}
+
+
+def case(name, marks, *, slow=True, **fixed):
+    return pytest.param(marks, SMALL | fixed, id=name, marks=[pytest.mark.slow] * slow)
+
+
+CASES = [
+    case(
+        "outage", ["the write log is replayed", "an unflushed page is lost"], slow=False,
+        hosts=THREE, redundancies=("3",), faults=("outage",), survivals=(0.5,),
+    ),
+    case(
+        "erasure_code", ["a dead process is expelled"], slow=False,
+        hosts=(PLAIN, DATA_DISK, PLAIN), redundancies=("2:1",), faults=("kill",),
+    ),
+    case("witness", ["fault block_port"], slow=False, hosts=TWO, redundancies=("2",), faults=("block_port",)),
+    case(
+        "bad_bits", ["fault bad_bits"], slow=False,
+        hosts=(PLAIN, TWO_DISKS), redundancies=("2",), faults=("bad_bits",),
+    ),
+    case(
+        "hanging_disk", ["a node leaves for a hanging disk"],
+        hosts=TWO, redundancies=("2",), faults=("hanging_disk",),
+    ),
+    case("full_disk", ["a write finds the disk full"], hosts=THREE, redundancies=("2:1",), faults=("full_disk",)),
+    case(
+        "raft_snapshot", ["a leader sends its snapshot", "a silent member is dropped"],
+        hosts=(TWO_NODES, PLAIN, PLAIN), redundancies=("2",), faults=("power_cut",), raft_entries=40,
+    ),
+    case(
+        "removal", ["command remove"],
+        hosts=(PLAIN,) * 4, redundancies=("3",), faults=("kill", "missing_files"), commands=("drain",),
+    ),
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def runner():
+    with Runner() as made:
+        yield made
+
+
+@pytest.mark.parametrize(("marks", "fixed"), CASES)
+def test_faults(runner, marks, fixed):
+    """No guest gets wrong bytes or an error, and the cluster heals."""
+    missing = set(marks)
+    for seed in SEEDS:
+        outcome = runner.run(Plan.draw(seed, **fixed))
+        assert not outcome.failure, outcome.report()
+        if not (missing := missing - outcome.marks.keys()):
+            return
+    pytest.fail(f"no seed has reached {missing}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "symptom"),
+    [
+        ("log_is_not_flushed", "a read returned|has logged|gets error"),
+        ("packs_are_not_flushed", "a read returned|has logged|gets error"),
+        ("vote_is_not_stored", "has not stored that vote"),
+    ],
+)
+def test_planted_bug(runner, bug, symptom):
+    """The simulation finds a missing flush by a power cut of all hosts that loses everything unflushed."""
+    fixed = SMALL | {"hosts": TWO, "redundancies": ("2",), "faults": ("outage",), "survivals": (0.0,), "planted": bug}
+    failures = (runner.run(Plan.draw(seed, **fixed)).failure for seed in SEEDS)
+
+    found = next(filter(None, failures), "no seed has failed")
+
+    assert any(words in found for words in symptom.split("|")), found
+
+
+@pytest.mark.slow
+def test_a_seed_repeats(runner):
+    """Another interpreter with other hashes logs the same lines at the same times."""
+    fixed = {"hosts": THREE, "faults": ("power_cut", "kill"), "redundancies": ("2:1",), "rounds": 1}
+    command = [sys.executable, "-m", "tests.simulation.hunt", "--seeds", "1", "--plan", repr(fixed)]
+    here = runner.run(Plan.draw(1, **fixed))
+
+    there = subprocess.run(
+        command, cwd=CHECKOUT, env=os.environ | {"PYTHONHASHSEED": "7"}, capture_output=True, text=True
+    )
+
+    assert there.returncode == 0, there.stdout + there.stderr
+    assert f"trace {here.digest}" in there.stdout
