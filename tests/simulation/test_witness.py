@@ -169,9 +169,10 @@ def test_the_newer_host_is_given_up(monkeypatch):
 
         with pytest.raises(RequestError, match="may be out of date or incomplete: disk"):
             await api(simulation, 0).remove_host(lost, lost=True)
-        await api(simulation, 0).remove_host(lost, lost=True, force=True)
+        (removed,) = await api(simulation, 0).remove_host(lost, lost=True, force=True)
         await trio.sleep(5)
 
+        assert removed.given_up.endswith("may be out of date or incomplete: disk")
         assert await read(simulation, 0) == OLD
         assert Scene(simulation).sheep(0).recovery.whole()
 

@@ -33,6 +33,8 @@ class NodeState:
     :param hostname: as the node has last reported it. It is empty without the feature ``metadata``, as ``id`` is.
     :param id: random; a node that joins at the address of a removed one gets another.
     :param witness: it is a gateway that votes.
+    :param given_up: only in the answer to a forced removal of a lost host: the writes that may be lost with it, as a
+        sentence for the operator. It is empty if there are none (since API 1.4).
     """
 
     name: str
@@ -48,6 +50,7 @@ class NodeState:
     hostname: str = ""
     id: str = ""
     witness: bool = False
+    given_up: str = ""
 
 
 @dataclass(frozen=True, slots=True)

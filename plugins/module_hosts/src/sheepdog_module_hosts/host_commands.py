@@ -101,9 +101,9 @@ class HostCommands:
         await self._prepare(counts=True)
         async with self._context.lock():
             nodes = await self._named(command.host)
-            await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)
+            given_up = await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)
         await self._context.barrier()
-        return await self._answer(nodes)
+        return await self._answer(nodes, given_up)
 
     async def _known(self) -> list[Node]:
         """A node is known until it is removed, and for some epochs after that."""
@@ -116,7 +116,7 @@ class HostCommands:
         nodes, removed = host_rules.nodes_of(host, await self._known()), self._removal.names()
         return [node for node in nodes if node.id.text not in removed] or nodes
 
-    async def _answer(self, nodes: Iterable[Node]) -> Answer:
+    async def _answer(self, nodes: Iterable[Node], given_up: str = "") -> Answer:
         needed = await self._surveyor.needed(self._member.clean_epoch)
         members = {node.id: node for node in self._state.ring.nodes}
         left_s, removed = self._maintenance.left_s(), self._removal.names()
@@ -132,6 +132,7 @@ class HostCommands:
                 draining_disk=self._disk_drains.path(node.id),
                 removed=node.id.text in removed,
                 revoked=self._removal.is_revoked(node.id),
+                given_up=given_up,
                 **asdict(self._member.row_of(node.id)),
             )
             for node in sorted((members.get(node.id, node) for node in nodes), key=lambda node: node.id)

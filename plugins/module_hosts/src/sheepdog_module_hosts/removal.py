@@ -33,8 +33,8 @@ class HostRemoval:
         keys = (self._settings.text(subjects.HOST_CERTIFICATES, node.text.encode()) or "").splitlines()
         return bool(keys) and all(key.encode() in self._settings.of(subjects.REVOKED) for key in keys)
 
-    async def remove(self, nodes: Collection[Node], away: Collection[NodeId], *, lost: bool, force: bool) -> None:
-        """The nodes are removed. The caller holds the cluster-wide lock.
+    async def remove(self, nodes: Collection[Node], away: Collection[NodeId], *, lost: bool, force: bool) -> str:
+        """Removes the nodes, and returns ``NodeState.given_up``. The caller holds the cluster-wide lock.
 
         :param away: nodes that are in maintenance.
         :param lost: the nodes are down, and have not been drained.
@@ -46,17 +46,19 @@ class HostRemoval:
         survey = await self._surveyor.counted_survey()
         present = [node for node in survey.ring.nodes if any(node.id == one.id for one in nodes)]
         if not present and all(node.id.text in removed for node in nodes):
-            return
+            return ""
         if any(node.id == self._state.me.id for node in nodes):
             raise InvalidParameters(f"{self._state.me.id.text} cannot remove itself; send the command to another host")
+        given_up = ""
         if lost:
-            await self._check_lost(survey, nodes, present, force=force)
+            given_up = await self._check_lost(survey, nodes, present, force=force)
         else:
             await self._check_drained(survey, nodes, present, force=force)
         self._surveyor.check_unchanged(survey)
         await self._take_votes(survey, nodes, away)
         await self._settings.change(self._changes(nodes))
         logger.info("%s was removed from the cluster", node_names(nodes))
+        return given_up
 
     async def _check_drained(
         self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool
@@ -80,15 +82,16 @@ class HostRemoval:
                     "nodes lack; see 'dog cluster health'"
                 )
 
-    async def _check_lost(self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool) -> None:
+    async def _check_lost(self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool) -> str:
+        """Returns what the removal gives up, which is nothing without ``force``."""
         if present:
             raise unsafe(f"{node_names(present)} is a running member; drain it, and remove it without --lost")
-        if not force and (gap := await self._surveyor.loss(survey, {node.id for node in nodes})):
-            affected = survey.census.affected.get("unreadable")
-            volumes = f". These volumes may be out of date or incomplete: {affected}" if affected else ""
-            raise unsafe(
-                f"{gap}{volumes}. Start the nodes that are down; if that is impossible, --force gives the data up"
-            )
+        loss = await self._surveyor.loss(survey, {node.id for node in nodes}) or ""
+        if loss and (affected := survey.census.affected.get("unreadable")):
+            loss += f". These volumes may be out of date or incomplete: {affected}"
+        if loss and not force:
+            raise unsafe(f"{loss}. Start the nodes that are down; if that is impossible, --force gives the data up")
+        return loss
 
     async def _take_votes(self, survey: Survey, nodes: Collection[Node], away: Collection[NodeId]) -> None:
         """Each vote goes to a member that has none, in the zone with the fewest, or else is dropped."""

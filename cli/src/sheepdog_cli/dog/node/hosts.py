@@ -11,12 +11,10 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from sheepdog.client.management import Client, NodeState
-from sheepdog.errors import RequestError
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
 from sheepdog.model.jobs import FAILED
 from sheepdog.model.rates import parse_seconds
-from sheepdog.wire.results import Result
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
@@ -171,16 +169,9 @@ def remove(
     """Take a drained or lost host out of the cluster, with its vote and certificate."""
     address = _address(session, host)
     with failing(f"remove {host}"):
-        cluster = management.cluster(session)
-        try:
-            nodes = cluster.remove_host(address, lost=lost, force=force and not lost)
-        except RequestError as error:
-            loss, forceable, _ = str(error).partition(". Start the nodes that are down")
-            if not (lost and force and error.result == Result.HALT):
-                raise
-            if forceable:
-                complain(f"Giving up the newest writes: {loss}.")
-            nodes = cluster.remove_host(address, lost=True, force=True)
+        nodes = management.cluster(session).remove_host(address, lost=lost, force=force)
+    for loss in {node.given_up for node in nodes if node.given_up}:
+        complain(f"Giving up the newest writes: {loss}.")
     _print(
         session, nodes, lambda node: f"was removed{', and its certificate is revoked' * node.revoked}.", as_json=as_json
     )
