@@ -15,8 +15,8 @@ from pathlib import Path
 
 from sheepdog_cli.dog.commands import all_commands, subjects
 from sheepdog_cli.dog.declarations import COMMON, Command
-from sheepdog_cli.dog.overview import SUMMARIES
 from sheepdog_cli.getopt import Option
+from sheepdog_cli.help_text import SUMMARIES
 from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
 
 PAGES = Path(__file__).resolve().parent.parent / "cli" / "man"

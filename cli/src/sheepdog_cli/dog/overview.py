@@ -6,14 +6,13 @@ tools/manpages.py writes from their declarations. Only the plugins of third part
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 from sheepdog import __version__
 from sheepdog.plugins import OUR_COMMANDS, plugin_names
+from sheepdog_cli import help_text
 from sheepdog_cli.dog.tasks import OF_THIRD_PARTIES, TASKS, wrapped_row
 
-SUMMARIES = os.path.join(os.path.dirname(__file__), "summaries.txt")
 FOOTER = (
     "For options and examples, try 'dog <command> <subcommand> --help'.",
     "Commands that contact a sheep also accept --certificate <file> to use TLS.",
@@ -27,8 +26,7 @@ def version() -> str:
 
 def overview() -> str:
     """The installed commands by task."""
-    with open(SUMMARIES, encoding="utf-8") as file:
-        summaries = dict(line.rstrip("\n").split("\t") for line in file)
+    summaries = help_text.summaries()
     installed = plugin_names("command")
     absent = tuple(f"{name.replace('.', ' ')} " for name in OUR_COMMANDS if name not in installed)
     others = dict(pair for name in installed if name not in OUR_COMMANDS for pair in _summaries_of(name, summaries))

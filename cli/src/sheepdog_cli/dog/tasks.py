@@ -1,8 +1,10 @@
 """Our commands by task, each with its examples. ``dog --help`` lists them in this order.
 
-This module imports nothing, so that the overview is fast. A command of a third party has its example as Typer's
+This module imports no command, so that the overview is fast. A command of a third party has its example as Typer's
 ``epilog`` instead.
 """
+
+from sheepdog_cli.help_text import fill
 
 # A task's heading -> the words of a command -> the rest of each example.
 TASKS: dict[str, dict[str, tuple[str, ...]]] = {
@@ -147,7 +149,6 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
 }
 
 COLUMN = 24
-WIDTH = 80
 OF_THIRD_PARTIES = "Plugins"
 """The task that also lists the commands of other plugins."""
 
@@ -161,23 +162,8 @@ def wrapped_row(left: str, right: str) -> str:
     """As ``row``, in as many lines as the width of the help needs. A long left side has a line to itself."""
     indent = " " * (2 + COLUMN)
     if len(left) < COLUMN:
-        return wrapped(right.split(), row(left, ""), indent)
-    return f"  {left}\n{wrapped(right.split(), indent, indent)}"
-
-
-def wrapped(words: list[str], first: str, indent: str, end: str = "") -> str:
-    """The words in lines that fit the width of the help. No word is split.
-
-    :param first: what the first line begins with; the others begin with ``indent``.
-    :param end: what each line but the last ends with.
-    """
-    lines = [first + "".join(words[:1])]
-    for at, word in enumerate(words[1:], 2):
-        if len(lines[-1]) + 1 + len(word) + len(end) * (at < len(words)) <= WIDTH:
-            lines[-1] += f" {word}"
-        else:
-            lines.append(indent + word)
-    return f"{end}\n".join(lines)
+        return fill(right.split(), row(left, ""), indent)
+    return f"  {left}\n{fill(right.split(), indent, indent)}"
 
 
 def examples(title: str) -> list[str]:

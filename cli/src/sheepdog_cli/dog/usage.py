@@ -7,8 +7,9 @@ import sys
 
 from sheepdog_cli.dog.commands import Subject
 from sheepdog_cli.dog.declarations import Command
-from sheepdog_cli.dog.tasks import row, wrapped, wrapped_row
+from sheepdog_cli.dog.tasks import row, wrapped_row
 from sheepdog_cli.getopt import Option
+from sheepdog_cli.help_text import fill
 
 TRY = "Try 'dog --help' for more information."
 
@@ -36,7 +37,7 @@ def usage(command: Command, word: Command, *, asked: bool) -> str:
         words.append("{" + "|".join(one.name for one in inner) + "}")
     words += [_bracket(option) for option in options]
     if narrow:
-        lines = [wrapped(words + _PLACE.findall(command.synopsis), "", " " * len("Usage: "))]
+        lines = [fill(words + _PLACE.findall(command.synopsis), "", " " * len("Usage: "))]
     else:
         lines = [" ".join(filter(None, [*words, command.synopsis]))]
     line_of = wrapped_row if narrow else row
@@ -47,7 +48,7 @@ def usage(command: Command, word: Command, *, asked: bool) -> str:
     lines += [line_of(_names(option).rstrip() if narrow else _names(option), option.help) for option in options]
     if asked and command.examples:
         lines.append("Examples:" if command.examples[1:] else "Example:")
-        lines += [wrapped(_SHELL_WORD.findall(line), "  ", " " * 6, " \\") for line in command.examples]
+        lines += [fill(_SHELL_WORD.findall(line), "  ", " " * 6, " \\") for line in command.examples]
     return "\n".join(lines) + "\n"
 
 

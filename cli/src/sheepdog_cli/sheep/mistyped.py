@@ -7,10 +7,10 @@ import re
 from itertools import takewhile
 from operator import eq
 
+from sheepdog_cli.help_text import summaries
 from sheepdog_cli.sheep.arguments import Refused
 from sheepdog_cli.sheep.options import SETUP
 
-SUMMARIES = os.path.join(os.path.dirname(os.path.dirname(__file__)), "dog", "summaries.txt")
 OF_OTHER_DAEMONS = {
     **{verb: f"systemctl {verb} sheepdog" for verb in ("start", "stop", "restart")},
     **{name: f"sheep --{name}" for name in ("help", "version")},
@@ -33,8 +33,7 @@ def refuse_command(word: str) -> None:
 
 def _commands() -> dict[str, str]:
     """For each word of a command, the command that was most likely meant."""
-    with open(SUMMARIES, encoding="utf-8") as file:
-        titles = [line.partition("\t")[0].split() for line in file]
+    titles = [title.split() for title in summaries()]
     found = {verb: f"sheep {verb}" for verb in SETUP} | OF_OTHER_DAEMONS
     for at in (0, 1):
         for words in titles:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from sheepdog import __version__
 from sheepdog_cli.getopt import Option
+from sheepdog_cli.help_text import fill
 
 COLUMN = 21  # two more than the longest name
-WIDTH = 80
 
 # In the order of the help text: alphabetical ignoring case, lower case before upper case of the same letter.
 OPTIONS = (
@@ -198,14 +198,12 @@ def help_text() -> str:
 def option_line(option: Option) -> str:
     """The option and its description, in a help text."""
     names = f"  {f'-{option.letter},' if option.letter else '   '} --{option.name:<{COLUMN}}"
-    return wrapped(names + option.help, " " * len(names))
+    return fill(option.help.split(), names, " " * len(names))
 
 
 def wrapped(text: str, indent: str = "") -> str:
     """A paragraph in lines that fit a terminal."""
-    from textwrap import fill
-
-    return fill(text, WIDTH, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
+    return fill(text.split(), "", indent)
 
 
 def installed(kind: str) -> list[str]:
