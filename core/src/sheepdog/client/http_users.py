@@ -21,6 +21,7 @@ from sheepdog.model.http_users import (
     packed_bytes,
     unpack_users,
 )
+from sheepdog.model.ownership import is_made_by_tenant
 from sheepdog.model.settings import IDENTITY, TENANT_BYTES
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
@@ -62,7 +63,7 @@ def read_users(call: Call) -> list[HttpUser]:
 
 def _is_tenants(call: Call) -> bool:
     identity = orders.settings(call, IDENTITY, VOLUME).get(VOLUME, (0, ""))[1].encode()
-    return orders.settings(call, TENANT_BYTES, identity).get(identity, (0, ""))[1].startswith("0 ")
+    return is_made_by_tenant(orders.settings(call, TENANT_BYTES, identity).get(identity, (0, ""))[1])
 
 
 @contextmanager

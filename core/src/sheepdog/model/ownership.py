@@ -11,6 +11,11 @@ from sheepdog.model.rates import Rate
 OWNERSHIP = "ownership"  # among the settings in a backup
 
 
+def is_made_by_tenant(tenant_bytes: str | None) -> bool:
+    """Whether a volume with this setting ``TENANT_BYTES`` was created by a tenant, so that all its bytes count."""
+    return (tenant_bytes or "").startswith("0 ")
+
+
 @dataclass(frozen=True, slots=True)
 class Ownership:
     """The part of a volume that a tenant has made, as backups and mirrors carry it.

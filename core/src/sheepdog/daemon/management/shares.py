@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -62,6 +62,31 @@ class Count(NamedTuple):
 
 
 @dataclass(eq=False, repr=False)
+class CountCache:
+    """The last count of each scope."""
+
+    _count: Callable[[Scope], Awaitable[Count]]
+    _written: Callable[[], Written]
+    _clock: Clock
+
+    def __post_init__(self) -> None:
+        self._last: dict[str, Count] = {}  # by the key of the scope
+
+    async def held(self, scope: Scope, suffices: Callable[[Mapping[str, int]], bool]) -> Mapping[str, int]:
+        """An upper bound of the use if that suffices, and otherwise the use."""
+        last = self._last.get(scope.key)
+        fresh = last is not None and self._clock.monotonic() < last.time_s + FRESH_S
+        if last is not None and fresh and suffices(bound := last.bound(self._written())):
+            return bound
+        self._last[scope.key] = count = await self._count(scope)
+        return count.held
+
+    def keep(self, scopes: Iterable[Scope]) -> None:
+        """Forgets the other scopes."""
+        self._last = {scope.key: self._last[scope.key] for scope in scopes if scope.key in self._last}
+
+
+@dataclass(eq=False, repr=False)
 class Shares:
     """Admits what a tenant's command adds, and serves ``share``."""
 
@@ -72,7 +97,11 @@ class Shares:
 
     def __post_init__(self) -> None:
         self._settings = self._vdis.settings
-        self._counts: dict[str, Count] = {}  # by the key of the scope
+        self._counts = self.new_cache()  # only for callers that hold the cluster-wide lock
+
+    def new_cache(self) -> CountCache:
+        """For a caller without the lock. Its counts may miss a change under way, so admission must not use them."""
+        return CountCache(self.count, lambda: self._settings.written, self._clock)
 
     # ---- limits
 
@@ -155,7 +184,7 @@ class Shares:
         await self._check(token, {ROWS: rows, BYTES: size_bytes})
         room = self._settings.bytes_max
         if self._settings.size_bytes + size_bytes > room // 8 * 7:
-            held = await self._held(token.scope, lambda bound: bound[BYTES] + size_bytes <= room // 128)
+            held = await self._counts.held(token.scope, lambda bound: bound[BYTES] + size_bytes <= room // 128)
             if held[BYTES] + size_bytes > room // 128:
                 raise QuotaExceeded("the settings of the cluster are nearly full; delete volumes or labels")
         return reserve.HALF
@@ -166,21 +195,12 @@ class Shares:
         def exceeded(held: Mapping[str, int]) -> list[str]:
             return [key for key, count in more.items() if count > 0 and held[key] + count > limits[key]]
 
-        held = await self._held(token.scope, lambda bound: not exceeded(bound))
+        held = await self._counts.held(token.scope, lambda bound: not exceeded(bound))
         for key in exceeded(held):
             raise QuotaExceeded(
                 f"the caller uses {held[key]} of its {limits[key]} {WORDS[key]}, which leaves no room for {more[key]} "
                 "more; remove some, or ask for a larger share"
             )
-
-    async def _held(self, scope: Scope, suffices: Callable[[Mapping[str, int]], bool]) -> Mapping[str, int]:
-        """An upper bound of the use if that suffices, and otherwise the use. The caller holds the cluster-wide lock."""
-        last = self._counts.get(scope.key)
-        fresh = last is not None and self._clock.monotonic() < last.time_s + FRESH_S
-        if last is not None and fresh and suffices(bound := last.bound(self._settings.written)):
-            return bound
-        self._counts[scope.key] = count = await self.count(scope)
-        return count.held
 
     # ---- counting
 

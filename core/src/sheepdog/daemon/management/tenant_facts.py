@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 
 import anyio
@@ -13,7 +13,7 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.management.listing import Listing
-from sheepdog.daemon.management.shares import FRESH_S, Count, Shares
+from sheepdog.daemon.management.shares import Shares
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.model import names
 from sheepdog.model.health_details import Detail
@@ -40,7 +40,7 @@ class TenantFacts:
 
     def __post_init__(self) -> None:
         self._settings = self._vdis.settings
-        self._counts: dict[str, Count] = {}  # by the key of the scope
+        self._counts = self._shares.new_cache()
         self._found: Fields = {}
         self._looking: anyio.Event | None = None
         self._stamp: object = None
@@ -65,9 +65,7 @@ class TenantFacts:
         began = self._clock.monotonic()
         try:
             tokens = [token for token in self._terms.tokens() if token.scope.restricted]
-            self._counts = {
-                one.scope.key: self._counts[one.scope.key] for one in tokens if one.scope.key in self._counts
-            }
+            self._counts.keep(token.scope for token in tokens)
             used = [finding for token in tokens for finding in await self._nearly_used(token)]
             collisions = sorted([one async for one in self._collisions(tokens)], key=lambda one: not one[2])
             self._found = {"shares": used[:FINDINGS_MAX], "collisions": collisions[:FINDINGS_MAX]}
@@ -78,19 +76,14 @@ class TenantFacts:
 
     async def _nearly_used(self, token: Token) -> list[tuple[str, str, int, int]]:
         scope, limits = token.scope, self._shares.limits(token)
-        last = self._counts.get(scope.key)
-        held = (
-            None
-            if last is None or self._clock.monotonic() > last.time_s + FRESH_S
-            else last.bound(self._settings.written)
-        )
-        if held is None or any(is_nearly_used(count, limits[key]) for key, count in held.items()):
-            self._counts[scope.key] = last = await self._shares.count(scope)
-            held = dict(last.held)
-        held[IDS] = self._shares.ids(scope)
-        return [
-            (token.name, key, count, limits[key]) for key, count in held.items() if is_nearly_used(count, limits[key])
-        ]
+
+        def nearly_used(held: Mapping[str, int]) -> list[tuple[str, str, int, int]]:
+            return [
+                (token.name, key, use, limits[key]) for key, use in held.items() if is_nearly_used(use, limits[key])
+            ]
+
+        held = await self._counts.held(scope, lambda bound: not nearly_used(bound))
+        return nearly_used({**held, IDS: self._shares.ids(scope)})
 
     async def _collisions(self, tokens: list[Token]) -> AsyncIterator[tuple[str, str, bool]]:
         """Each volume whose name means something else too, that meaning, and whether a tenant gains by it."""

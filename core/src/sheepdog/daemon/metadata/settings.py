@@ -33,6 +33,7 @@ from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLar
 from sheepdog.model.features import Feature, FeatureSet
 from sheepdog.model.modules import install_advice, module_of
 from sheepdog.model.node import NodeId
+from sheepdog.model.ownership import is_made_by_tenant
 from sheepdog.model.schedule import is_selector
 from sheepdog.model.settings import (
     CHANGE_BYTES_MAX,
@@ -137,7 +138,7 @@ class Settings(MetadataKeeper):
 
     def is_tenants_volume(self, name: bytes) -> bool:
         """Whether a tenant has created the volume of that name."""
-        return (self.text(TENANT_BYTES, (self.text(IDENTITY, name) or "").encode()) or "").startswith("0 ")
+        return is_made_by_tenant(self.text(TENANT_BYTES, (self.text(IDENTITY, name) or "").encode()))
 
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """``changed(name)`` is called when the setting of that name changes, ``changed(None)`` when all may have."""
