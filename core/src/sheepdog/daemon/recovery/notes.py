@@ -32,6 +32,7 @@ from itertools import chain, islice
 from struct import Struct
 
 from sheepdog.daemon.objects.unsettled import Marks
+from sheepdog.daemon.storage.manifest import ACTIVE_FILE, INTENTS_FILE, RECOVERY_STATE, REMOVED_FILE
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.toolkit.directories import sync_directory
@@ -40,11 +41,7 @@ from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
 logger = logging.getLogger(__name__)
 
-STATE_FILE = "recovery.state"
-ACTIVE_FILE = "recovery.active"
 MARKS_MAX = 1 << 16  # per half; far above what can be in flight
-INTENTS_FILE = "recovery.intents"
-REMOVED_FILE = "recovery.removed"
 REMOVALS_MAX = 1 << 20  # entries; half as many are noted at once, the rest is for changes
 _WORD = Struct("<Q")
 _REMOVAL = Struct("<QQ")  # oid; the epoch it was removed in, 0: it was made again
@@ -167,7 +164,7 @@ class Notes(Marks):
 def read_progress(base: str) -> Progress:
     """What the base directory has; a damaged file is taken for none. Changes nothing."""
     try:
-        found = json.loads(read_state_file(base, STATE_FILE) or b"{}")
+        found = json.loads(read_state_file(base, RECOVERY_STATE) or b"{}")
         known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
         disks = known.pop("disks", [])
         gathered_with = dict(known.pop("gathered_with", {}))
@@ -178,7 +175,7 @@ def read_progress(base: str) -> Progress:
             raise ValueError("not a list of disks")
         return Progress(**known, disks=disks, gathered_with=gathered_with, lowered=lowered)
     except (OSError, ValueError, TypeError) as error:
-        logger.warning("%s is ignored: %s", os.path.join(base, STATE_FILE), error)
+        logger.warning("%s is ignored: %s", os.path.join(base, RECOVERY_STATE), error)
     return Progress()
 
 
@@ -202,7 +199,7 @@ class FileNotes(Notes):
         """Reads what an earlier process left; a damaged file is taken for none."""
         super().__init__()
         self._base = base
-        self._path = os.path.join(base, STATE_FILE)
+        self._path = os.path.join(base, RECOVERY_STATE)
         self._saving = threading.Lock()
         self._counts = [0, 0]
         self._turns = self._flushed_turns = 0
@@ -234,7 +231,7 @@ class FileNotes(Notes):
     def _save(self) -> None:
         data = json.dumps(asdict(self.progress)).encode()
         try:
-            self._reserve.use(lambda: write_state_file(self._base, STATE_FILE, data))
+            self._reserve.use(lambda: write_state_file(self._base, RECOVERY_STATE, data))
         except OSError as error:
             raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
 

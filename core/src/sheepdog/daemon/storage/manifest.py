@@ -27,7 +27,8 @@ from sheepdog.toolkit.state_files import COPIES, read_state_file, write_state_fi
 logger = logging.getLogger(__name__)
 
 MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
-NOTES = ("recovery.active", "recovery.intents", "recovery.removed")  # of changes under way, so only a crash needs them
+ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE = "recovery.active", "recovery.intents", "recovery.removed"
+NOTES = (ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE)  # of changes under way, so only a crash needs them
 JOURNAL_PLACE = "journal_place"  # among the logs, but without a record of its end
 
 _changing = threading.Lock()  # both logs of a node share the file
