@@ -16,8 +16,7 @@ PROGRAMS = Path(sys.executable).parent
 NEEDS_ROOT = 77
 RELEASED = Path(__file__).parent / "released"
 ARCHIVES = sorted(f"{path.parent.name}/{path.stem}" for path in RELEASED.glob("*/*.json"))
-# Each of these combines formats that ./check opens in other archives.
-QUICK = {"0.1.0/plain-copies-killed"}
+QUICK = {"1.3.0/thin-copies-killed"}  # the default cluster of the last release, with records in its write logs
 
 
 @pytest.mark.parametrize(

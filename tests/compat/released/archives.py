@@ -18,6 +18,8 @@ import json
 import os
 import shutil
 import signal
+import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -61,7 +63,26 @@ SCENES = {
         "end": "kill",
         "features": True,
     },
+    # "other" is the redundancy of one more volume. The write log takes replicas only in the base directory.
+    "thin-copies-killed": {
+        "format": ["-c", "3", "--thin"],
+        "create": [],
+        "sheep": [],
+        "end": "kill",
+        "driver": "raft",
+        "other": "2:1",
+    },
+    "thin-strips-two-disks": {
+        "format": ["-c", "2:1", "--thin"],
+        "create": [],
+        "sheep": [],
+        "end": "shutdown",
+        "driver": "raft",
+        "disks": 2,
+        "other": "3",
+    },
 }
+WAITS_FOR_FORMAT = 0x16  # the result code
 OBJECTS = {"small": 1024, "large": 5 * MiB}
 
 
@@ -117,7 +138,15 @@ class Cluster:
                 ]
             with open(self.root / f"out{node}", "ab") as output:
                 self.processes.append(subprocess.Popen(command, stdout=output, stderr=output, stdin=subprocess.DEVNULL))
-        self.wait(lambda: len(self.dog("node", "list", "-r").splitlines()) == self.nodes, "all nodes to join")
+
+    def has_status(self, result: int = 0) -> bool:
+        """Whether each node answers STAT_CLUSTER with this result. Polling with dog would cost far more."""
+        for node in range(self.nodes):
+            with socket.create_connection(("127.0.0.1", PORT + node), 10) as connection:
+                connection.sendall(struct.pack("<BB10xI32x", 0x0A, 0x87, 48))
+                if connection.recv(48, socket.MSG_WAITALL)[16:20] != struct.pack("<I", result):
+                    return False
+        return True
 
     def wait(self, true, what: str, seconds: float = 60) -> None:
         end = time.monotonic() + seconds
@@ -125,7 +154,7 @@ class Cluster:
             try:
                 if true():
                     return
-            except subprocess.CalledProcessError:
+            except (subprocess.CalledProcessError, OSError):
                 pass
             if time.monotonic() > end:
                 raise SystemExit(f"gave up waiting for {what}; see {self.root}")
@@ -223,8 +252,10 @@ def record(arguments: argparse.Namespace) -> int:
         if scene.get("features"):
             cluster.make_certificates()
         cluster.start()
+        cluster.wait(lambda c=cluster: c.has_status(WAITS_FOR_FORMAT), "all nodes to start")
+        cluster.wait(lambda c=cluster: len(c.dog("node", "list", "-r").splitlines()) == c.nodes, "all nodes to join")
         cluster.dog("cluster", "format", *scene["format"])
-        cluster.wait(lambda c=cluster: "running" in c.dog("cluster", "info"), "the format")
+        cluster.wait(cluster.has_status, "the format")
         cluster.dog("vdi", "create", "alpha", "24M", *scene["create"])
         cluster.dog("vdi", "write", "alpha", "0", str(5 * MiB), data=block(1, 5 * MiB))
         if scene.get("snapshots", True):  # a hyper volume has none
@@ -238,7 +269,12 @@ def record(arguments: argparse.Namespace) -> int:
         cluster.dog("vdi", "delete", "gone")
         if scene.get("features"):
             cluster.use_features()
-        for at in range(24):  # small writes that may still be in a journal or log when it ends
+        if "other" in scene:
+            cluster.dog("vdi", "create", "delta", "8M", "-c", scene["other"])
+            cluster.dog("vdi", "write", "delta", "0", "262144", data=block(7, 262144))
+            cluster.dog("vdi", "snapshot", "-s", "first", "delta")
+            cluster.dog("vdi", "write", "delta", "8192", "4096", data=block(8, 4096))
+        for at in range(4):  # small writes that may still be in a journal or log when it ends
             cluster.dog("vdi", "write", "alpha", str(16 * MiB + at * 4096), "4096", data=block(100 + at, 4096))
         facts = cluster.facts()
         cluster.end(scene["end"])
@@ -273,7 +309,7 @@ def check(arguments: argparse.Namespace) -> int:
         cluster = Cluster(arguments.sheep, arguments.dog, scene, root)
         try:
             cluster.start()
-            cluster.wait(lambda c=cluster: "running" in c.dog("cluster", "info"), "the cluster to go on")
+            cluster.wait(cluster.has_status, "the cluster to serve")
             found = cluster.facts()
             if found != told:
                 bad += 1
@@ -282,7 +318,6 @@ def check(arguments: argparse.Namespace) -> int:
             else:
                 cluster.dog("vdi", "write", "alpha", "0", "4096", data=block(9, 4096))  # and it can be used
                 print(f"{facts_file.parent.name}/{name}: whole")
-            cluster.end("shutdown")
         except (SystemExit, subprocess.CalledProcessError) as error:
             bad += 1
             said = getattr(error, "stderr", b"") or b""
@@ -316,8 +351,10 @@ def main() -> int:
         if subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:  # as in many containers
             return 77
         inside = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "sh", "-c"]
-        # A temporary directory is mounted over the place, so that runs at the same time do not meet.
-        script = f'ip link set lo up && mkdir -p {PLACE} && mount --bind "$0" {PLACE} && exec "$@"'
+        # A temporary directory is mounted over the place, so that runs at the same time do not meet. Killed nodes leave
+        # files in /dev/shm.
+        mounts = f'mkdir -p {PLACE} && mount --bind "$0" {PLACE} && mount -t tmpfs tmpfs /dev/shm'
+        script = f'ip link set lo up && {mounts} && exec "$@"'
         with tempfile.TemporaryDirectory(prefix="sheepdog-released-") as scratch:
             command = [*inside, script, scratch, sys.executable, __file__, *sys.argv[1:]]
             return subprocess.run(command, env={**os.environ, "RELEASED_INSIDE": "1"}, check=False).returncode
