@@ -16,7 +16,7 @@ from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
-from .product.plan import Plan
+from .product.plan import SEEDS_PER_CLUSTER, Plan
 from .product.runner import CHECKOUT, Runner
 
 
@@ -57,13 +57,18 @@ def head():
 
 
 def outcomes(options, deadline_s):
-    seeds, busy = iter(options.seeds), []
+    """Seeds that share a cluster go to the same runner."""
+    groups = (seeds for _, seeds in itertools.groupby(options.seeds, lambda seed: seed // SEEDS_PER_CLUSTER))
+    busy, queues = [], {}
     with ExitStack() as stack:
         idle = [stack.enter_context(Runner()) for _ in range(options.jobs)]
         while True:
-            while idle and time.monotonic() < deadline_s and (seed := next(seeds, None)) is not None:
-                busy.append(idle.pop())
-                busy[-1].start(Plan.draw(seed, **options.plan))
+            while idle and time.monotonic() < deadline_s:
+                runner = idle.pop()
+                queues[runner] = queues.get(runner) or list(next(groups, ()))
+                if queues[runner]:
+                    runner.start(Plan.draw(queues[runner].pop(0), **options.plan))
+                    busy.append(runner)
             if not busy:
                 return
             for runner in select.select(busy, [], [])[0]:

@@ -22,7 +22,8 @@ class Faults:
         world, names = self.world, self.world.plan.faults
         for name in self.random.choices(names, [FAULTS[name] for name in names], k=10):
             host = self.random.choice([host for host in world.hosts if not host.removed])
-            if name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE):
+            fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE)
+            if fits and limits.may_inject(world, name):
                 if name not in HARMLESS:
                     world.exposed.add(host.name)
                 if name in DAMAGE:
@@ -162,22 +163,25 @@ class Faults:
 
         def fill():
             disk.foreign_pages = disk.total_pages - disk.used_pages - left
-            self.world.full_until_s = max(self.world.full_until_s, kernel.now + 2 * max(DURATIONS_S))
+            self.world.full_until_s = float("inf")
 
         self._strike(host, f"{name} has {left} pages left", fill)
         self._last()
         self.world.note(f"{name} has room")
         disk.foreign_pages = 0
+        if not any(disk.foreign_pages for host in self.world.hosts for disk in host.disks.values()):
+            self.world.full_until_s = kernel.now
 
-    def _victims(self, host, usable):
+    def _victims(self, host, *, bit):
         """One or two files. Half of them are packs, which have most of a real node's bytes."""
-        found = [
-            (path, file) for path, file in host.node_files() if usable(file) and limits.may_damage(self.world, path)
-        ]
+        found = [(path, file) for path, file in host.node_files() if not bit or any(map(any, file.pages.values()))]
         packs = [one for one in found if one[0].endswith(".pack")]
-        count = self.random.choice((1, 1, 2)) if found else 0
-        chosen = [self.random.choice(packs if packs and self.random.random() < 0.5 else found) for _ in range(count)]
-        return dict(chosen).items()
+        chosen, wanted = {}, self.random.choice((1, 1, 2))
+        for _ in range(10 if found else 0):
+            path, file = self.random.choice(packs if packs and self.random.random() < 0.5 else found)
+            if len(chosen) < wanted and limits.may_damage(self.world, host, path, bit=bit):
+                chosen[path] = file
+        return chosen.items()
 
     def _damage(self, host, action):
         """While the nodes run, or between a kill and their next start."""
@@ -190,7 +194,7 @@ class Faults:
 
     def bad_bits(self, host):
         def flip():
-            for path, file in self._victims(host, lambda file: any(map(any, file.pages.values()))):
+            for path, file in self._victims(host, bit=True):
                 page = self.random.choice([page for page, content in sorted(file.pages.items()) if any(content)])
                 offset = page * PAGE + self.random.randrange(len(file.pages[page].rstrip(b"\0")))
                 self.world.note(f"bad bit in {host.name}:{path} at {offset}")
@@ -200,7 +204,7 @@ class Faults:
 
     def missing_files(self, host):
         def remove():
-            for path, _ in self._victims(host, bool):
+            for path, _ in self._victims(host, bit=False):
                 self.world.note(f"{host.name}:{path} is missing")
                 host.remove(path)
 

@@ -9,21 +9,27 @@ What no release can promise:
 * With more exposed hosts than the redundancy tolerates, guests may get errors until those hosts are back. An outage of
   all hosts at once exposes none.
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
-* The only Raft voter of a cluster keeps its Raft files intact.
+* At most one host has damaged Raft files, and never the only voter.
+* A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
 
 Limits of today's product. Each has a switch here, to be turned on with the change that lifts it:
 
 * ``REPAIR_BY_BLOCK``. Repair works on whole objects, so a bad bit and an absent host can cost a block that still has an
   intact copy. Damage therefore counts against the tolerance as the loss of its whole host does, and no fault is drawn
   that would exceed the tolerance together with it. With the switch, other hosts may be absent beyond that.
+* ``DURABLE_CHECKSUMS``. A power cut loses the checksums of the objects that were written in the last minute, and a full
+  disk may lose others. A node serves such objects unverified. So a run has either those faults, or bad bits in packs.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
 drawn without limit); io_uring and splicing; disks that return errors; write-back and encrypted volumes.
 """
 
-REPAIR_BY_BLOCK = False
+from sheepdog.daemon.recovery.recovery import ROOM_RETRY_S
 
-ROOM_AGAIN_S = 65.0  # a node that had no room for an object tries again within this time
+REPAIR_BY_BLOCK = False
+DURABLE_CHECKSUMS = False
+
+ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 
 
 def may_expose(world, hosts, *, damage):
@@ -44,6 +50,20 @@ def excuses_no_space(world, began_s):
     return began_s < world.full_until_s + ROOM_AGAIN_S
 
 
-def may_damage(world, path):
-    """Whether this file of a node may get bad bits or disappear."""
-    return "/raft/" not in path or world.voters > 1
+def may_inject(world, fault):
+    """Whether a fault of this kind may be drawn now. If so, it counts as drawn."""
+    return DURABLE_CHECKSUMS or fault not in ("power_cut", "outage", "full_disk") or _choose(world, "checksums", "lost")
+
+
+def may_damage(world, host, path, *, bit):
+    """Whether this file of a node may get a bad bit, or else disappear. If so, that counts as done."""
+    if "/raft/" in path:
+        return world.voters > 1 and _choose(world, "raft", host)
+    if path.endswith(".pack"):
+        return not bit or _choose(world, "checksums", "needed")
+    return _choose(world, "checksums", "lost")
+
+
+def _choose(world, subject, choice):
+    """The first choice about a subject holds for the whole run."""
+    return world.choices.setdefault(subject, choice) == choice

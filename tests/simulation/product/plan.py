@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 KiB, MiB = 1 << 10, 1 << 20
 PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES, WITNESS = "one disk", "data disk", "two data disks", "two nodes", "witness"
+SEEDS_PER_CLUSTER = 4  # building a cluster costs half as much as the faults do, so consecutive seeds share one
 REDUNDANCIES = {"2": (2, 1), "3": (3, 2), "2:1": (3, 1), "2:2": (4, 2), "4:1": (5, 1), "4:2": (6, 2)}
 """The hosts that each needs, and how many of them may fail."""
 FAULTS = {
@@ -50,7 +51,7 @@ class Plan:
 
         :param fixed: fields that a test does not leave to the seed.
         """
-        chance = random.Random(f"plan {seed}")
+        chance, own = random.Random(f"cluster {seed // SEEDS_PER_CLUSTER}"), random.Random(f"plan {seed}")
         count = chance.choices((2, 3, 4, 5, 6, 7), (7, 11, 5, 1.2, 0.6, 0.3))[0]
         hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1), k=count)
         fitting = [name for name, (needed, _) in REDUNDANCIES.items() if needed <= count]
@@ -61,9 +62,9 @@ class Plan:
             seed,
             tuple(hosts),
             tuple(dict.fromkeys(chance.choices(fitting, weights, k=chance.choice((1, 1, 2))))),
-            faults=tuple(name for name in FAULTS if chance.random() < 0.5) or ("power_cut",),
-            commands=tuple(name for name in COMMANDS if chance.random() < 0.6) or ("snapshot",),
-            rounds=chance.choice((1, 1, 2)),
+            faults=tuple(name for name in FAULTS if own.random() < 0.5) or ("power_cut",),
+            commands=tuple(name for name in COMMANDS if own.random() < 0.6) or ("snapshot",),
+            rounds=own.choice((1, 1, 2)),
             object_bytes=chance.choice((MiB,) * 5 + (4 * MiB,)),
             block_bytes=chance.choice((4096, 4096, 4096, 512)),
             grace_s=chance.choice((2, 5, 600)),
@@ -72,6 +73,11 @@ class Plan:
             cache_misses=chance.choice((0.0, 0.1, 0.9)),
         )
         return replace(plan, **fixed)
+
+    @property
+    def cluster(self):
+        """The part of the plan that counts before the first fault."""
+        return replace(self, seed=self.seed // SEEDS_PER_CLUSTER, faults=(), commands=(), rounds=0, survivals=())
 
     @property
     def tolerance(self):

@@ -23,7 +23,7 @@ class Scenario:
         self.world, self.random = world, world.random("scenario")
         self.operator = Operator(world)
 
-    def run(self):
+    def build(self):
         world, operator = self.world, self.operator
         operator.init()
         operator.add_hosts(world.plan.hosts[1:])
@@ -32,6 +32,12 @@ class Scenario:
         if self.random.random() < 0.5:
             operator.snapshot()
         self._heal()
+
+    def run(self, plan):
+        """Continues on the cluster that ``build`` has made for ``plan.cluster``."""
+        world = self.world
+        world.plan = plan
+        self.random, self.operator.random = world.random("rounds"), world.random("commands")
         if self.random.random() < 0.7:  # the cluster is not new, so the kernels have written everything back
             for disk in [disk for host in world.hosts for disk in host.disks.values()]:
                 disk.sync()

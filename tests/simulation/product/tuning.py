@@ -12,7 +12,7 @@ from sheepdog.daemon import process
 from sheepdog.daemon.storage import opening
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
-from sheepdog_cluster_raft import keyring, library
+from sheepdog_cluster_raft import driver, keyring, library, voting
 
 
 class NoCipher:
@@ -68,6 +68,8 @@ def prepare():
 def tune(plan):
     _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
+    _replace(driver, "BEATS", 4)
+    _replace(voting, "HEARTBEATS", 3)
     _replace(keyring, "_fernet", lambda _, cipher=NoCipher(): cipher)  # noqa: B008  one is enough
     _replace(pysyncobj.tcp_connection, "zlib", types.SimpleNamespace(compress=lambda data, _: data, decompress=bytes))
     _replace(hashlib, "sha1", QuickDigest)

@@ -1,5 +1,6 @@
-"""The process behind a ``Runner``: it forks for each plan, and the simulated operating system takes that child over."""
+"""The process behind a ``Runner``. A child builds each cluster, and a copy of that child runs each plan on it."""
 
+import ctypes
 import gc
 import hashlib
 import importlib
@@ -12,11 +13,15 @@ import signal
 import sys
 import time
 import traceback
+from contextlib import closing
+from functools import partial
+from multiprocessing import Pipe
 
 from sheepdog import plugins
 
 from . import planted, tuning
 from .marks import LogReader
+from .plan import SEEDS_PER_CLUSTER
 from .raft_watch import RaftWatch
 from .runner import Outcome
 from .scenario import Scenario
@@ -26,6 +31,7 @@ from .system.kernel import kernel
 from .world import World
 
 CPU_S_MAX = 200  # catches a loop without end
+_fork = ctypes.PyDLL(None).fork  # the hooks of ``os.fork`` would repair threads and locks that are simulated
 PRELOADED = (
     "sheepdog.daemon", "sheepdog.toolkit.filestore", "sheepdog_cluster_raft", "sheepdog_frontend_nbd",
     "sheepdog_redundancy_ec", "sheepdog_store_packs",
@@ -46,37 +52,42 @@ def preload():
     tuning.prepare()
 
 
-def simulate(plan):
-    """Runs the plan in this process, which is of no other use afterwards."""
-    began_s, outcome = time.process_time(), Outcome(plan)
+def build(cluster):
+    """Takes this process over, and runs until the cluster is ready for the faults."""
+    signal.signal(signal.SIGXCPU, _out_of_time)
+    resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, 2 * CPU_S_MAX))
     gc.freeze()
     gc.disable()  # a run is short, and finalizers would run in arbitrary threads
-    install(plan.seed)
-    tuning.tune(plan)
-    files.Cache.misses = plan.cache_misses
-    world = World(plan)
+    install(cluster.seed)
+    tuning.tune(cluster)
+    files.Cache.misses = cluster.cache_misses
+    scenario = Scenario(world := World(cluster))
     sys.stdout = sys.stderr = reader = LogReader(world)
     sys.unraisablehook = lambda report: kernel.fail(report.exc_value)
     logging.root.handlers[:] = [reader]
     logging.root.setLevel(os.environ.get("SHEEPDOG_SIMULATION_LOG", "INFO"))
     RaftWatch(world)
-    if plan.planted:
-        getattr(planted, plan.planted)()
-    try:
-        kernel.run(world.operator.spawn(Scenario(world).run))
-    except BaseException as error:
-        outcome.failure = _describe(error)
-    outcome.history, outcome.lines, outcome.marks = world.history, world.lines, +kernel.marks
-    outcome.digest = hashlib.sha256(repr((world.lines, kernel.events)).encode()).hexdigest()[:12]
-    outcome.virtual_s, outcome.cpu_s = kernel.now, time.process_time() - began_s
-    return outcome
+    if cluster.planted:
+        getattr(planted, cluster.planted)()
+    kernel.run(world.operator.spawn(scenario.build))
+    return scenario
+
+
+def finish(scenario, plan):
+    world = scenario.world
+    kernel.random.seed(f"faults {plan.seed}")
+    kernel.run(world.operator.spawn(scenario.run, plan))
+    failure = "" if kernel.failure is None else _describe(kernel.failure)
+    digest = hashlib.sha256(repr((world.lines, kernel.events)).encode()).hexdigest()[:12]
+    return Outcome(plan, failure, world.history, world.lines, +kernel.marks, digest, kernel.now, time.process_time())
 
 
 def _describe(error):
     first = error
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
-    if type(error) is AssertionError and "/product/" in traceback.extract_tb(error.__traceback__)[-1].filename:
+    frames = traceback.extract_tb(error.__traceback__)
+    if type(error) is AssertionError and (not frames or "/product/" in frames[-1].filename):
         return str(error)
     return f"{type(first).__name__}: {first}\n{''.join(traceback.format_exception(error))}"
 
@@ -87,30 +98,58 @@ def _out_of_time(_, frame):
     raise SystemExit
 
 
-def _fork(plan):
-    """The pickled outcome."""
-    reader, writer = os.pipe()
-    if not (pid := os.fork()):
+class Child:
+    """A forked copy of this process that answers each plan with ``answer(prepare(), plan)``."""
+
+    def __init__(self, prepare, answer):
+        (plans, self._plans), (self._outcomes, outcomes) = Pipe(duplex=False), Pipe(duplex=False)
+        self._pid = _fork()
+        if not self._pid:
+            try:
+                self._plans.close()
+                state = prepare()
+                while True:
+                    outcomes.send(answer(state, plans.recv()))
+            except EOFError:
+                pass
+            except BaseException:
+                traceback.print_exc(file=sys.__stderr__)
+            finally:
+                os._exit(0)
+        plans.close()
+        outcomes.close()
+
+    def ask(self, plan):
         try:
-            signal.signal(signal.SIGXCPU, _out_of_time)
-            resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, 2 * CPU_S_MAX))
-            with open(writer, "wb") as pipe:
-                pickle.dump(simulate(plan), pipe)
-        except BaseException:
-            traceback.print_exc(file=sys.__stderr__)
-        finally:
-            os._exit(0)
-    os.close(writer)
-    with open(reader, "rb") as pipe:
-        data = pipe.read()
-    _, status = os.waitpid(pid, 0)
-    return data or pickle.dumps(Outcome(plan, f"the simulation has crashed with status {status}"))
+            self._plans.send(plan)
+            return self._outcomes.recv()
+        except (EOFError, OSError):
+            return Outcome(plan, "the simulation has crashed")
+
+    def close(self):
+        os.kill(self._pid, signal.SIGKILL)
+        os.waitpid(self._pid, 0)
+        self._plans.close()
+        self._outcomes.close()
+
+
+def _finish_in_a_copy(scenario, plan):
+    with closing(Child(lambda: scenario, finish)) as child:
+        outcome = child.ask(plan)
+    outcome.cpu_s += time.process_time() / SEEDS_PER_CLUSTER
+    return outcome
 
 
 def main():
     preload()
+    cluster = builder = None
     while sys.stdin.buffer.peek():
-        sys.stdout.buffer.write(_fork(pickle.load(sys.stdin.buffer)))
+        plan = pickle.load(sys.stdin.buffer)
+        if plan.cluster != cluster:
+            if builder is not None:
+                builder.close()
+            cluster, builder = plan.cluster, Child(partial(build, plan.cluster), _finish_in_a_copy)
+        pickle.dump(builder.ask(plan), sys.stdout.buffer)
         sys.stdout.buffer.flush()
 
 

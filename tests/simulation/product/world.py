@@ -18,6 +18,7 @@ class World:
         self.exposed, self.damaged = set(), set()  # names of hosts, see ``limits``
         self.leaving = set()  # the hosts that the operator is removing
         self.status_changed = Waiters()  # of any node
+        self.choices = {}  # of ``limits``, between faults that are not combined
         self.reckless = False  # this round may expose more hosts than the redundancy tolerates
         self.full_until_s = float("-inf")
         self.history, self.lines = [], []
@@ -68,5 +69,5 @@ class World:
         self.note(f"{node.name} exits with {code}")
         if node.host.removed or node.terminating or node.host.name in self.leaving:
             return
-        full = any(disk.foreign_pages for disk in node.host.disks.values())
+        full = kernel.now < self.full_until_s + 1
         assert code and (full or node.host.name in self.damaged), f"{node.name} exits by itself with {code}"

@@ -49,6 +49,7 @@ logger = logging.getLogger(__name__)
 ANSWER_TIMEOUT_S = 1.0  # of one attempt to append; a leader that died never answers
 EPOCH_TIMEOUT_S = 0.2  # the same for the record of an epoch: guests wait for it, often just after the leader has left
 RETRY_DELAY_S = 0.05
+BEATS = 6  # of each member within the timeout
 ASK_AGAIN_S = 0.2
 KEEP_VOTERS_S = 1.0
 BACKLOG_MAX = 10_000  # entries that wait for the caller of events()
@@ -424,7 +425,7 @@ class RaftSession(ServiceSession):
                     logger.info("%s is dead: no heartbeat for %.1f s", member.node.id.text, now_s - heard_s)
                     self._send(death_entry(session, number))
             self.give_up()
-            await anyio.sleep(timeout_s / 6)
+            await anyio.sleep(timeout_s / BEATS)
 
     def _send(self, entry: bytes) -> None:
         """Once, without waiting: what is lost is said again at the next beat."""

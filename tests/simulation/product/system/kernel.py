@@ -44,13 +44,12 @@ class Kernel:
         heappush(self._queue, (self.now + delay_s, self.events, action, arguments))
 
     def run(self, main):
-        """Runs until the thread ``main`` has ended, and raises the first failure of any thread."""
+        """Runs until the thread ``main`` has ended, or there is a ``failure``."""
         self._hub, queue = getcurrent(), self._queue
         while not main.ended and self.failure is None:
             self.now, _, action, arguments = heappop(queue)
             action(*arguments)
-        if self.failure is not None:
-            raise self.failure
+        self.set_loop(None)
 
     def fail(self, error):
         """Ends the simulation as soon as the running thread blocks."""
