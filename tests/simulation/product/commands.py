@@ -12,7 +12,6 @@ from sheepdog.client import admin
 from sheepdog.client.management import Client
 from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
-from sheepdog.management.errors import Changed
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.wire import extensions
 from sheepdog.wire.opcodes import Op
@@ -159,11 +158,12 @@ class Operator:
         volumes = {volume.volume: volume for volume in self.world.volumes}
         if source := self._pick([one for one in self.world.snapshots if one.volume in volumes]):
             self._close(volumes[source.volume])
-            vid = self.insist(f"look up {source.volume}", lambda: self.call("get_volume", source.volume)).vid
 
             def attempt():
-                with suppress(Changed):  # an attempt without an answer has done it
-                    self.call("roll_back", (source.volume, source.tag), vid=vid)
+                """The vid keeps an attempt without an answer from taking effect after the guests have started."""
+                found = self.call("list_volumes")
+                vid = next((volume.vid for volume in found if volume.name == source.volume), 0)
+                self.call("roll_back", (source.volume, source.tag), vid=vid)
 
             self.insist(f"roll back to {source.export}", attempt)
             read_image(self.world, source)
@@ -201,16 +201,18 @@ class Operator:
             hosts.append(host)
         nodes = [node for host in hosts for node in host.nodes]
         world.until(lambda: all(node.status.startswith("serving") for node in nodes), "the new hosts")
-
-        def balance():
-            with self._session(hosts[-1]) as session:
-                return voters.balance(session).voters
-
-        self.voters = self.insist("balance the voters", balance)
-        world.voters = len(self.voters)
+        self.balance(hosts[-1])
         for host in hosts:
             host.configure(driver.joining(f"raft:{','.join(self.voters)}", host.address, SECRET))
             host.joined = True
+
+    def balance(self, host):
+        def attempt():
+            with self._session(host) as session:
+                return voters.balance(session).voters
+
+        self.voters = self.insist("balance the voters", attempt)
+        self.world.voters = len(self.voters)
 
     def join(self):
         if len(self.world.hosts) < HOSTS_MAX:

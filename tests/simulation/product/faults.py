@@ -45,6 +45,7 @@ class Faults:
             if not done:
                 done.append(True)
                 self.world.note(what)
+                self.world.struck_s = kernel.now
                 action()
                 waiters.wake_all()
 
@@ -84,8 +85,7 @@ class Faults:
             node.held += 1
         self._last()
         for node in nodes:
-            while node.process is not None and node.terminating:
-                sleep(0.1)
+            self.world.until(lambda node=node: node.process is None or not node.terminating, f"{node.name} to stop")
             node.held -= 1
             node.start()
 

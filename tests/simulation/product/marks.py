@@ -28,6 +28,7 @@ ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run t
 BUGS = re.compile(r"copy of the log of .* differs|truncating already-applied|raft log entry \d+ is invalid")
 DAMAGE = re.compile(r"damaged|corrupt|lacks acknowledged|has lost entries|older copy|lost its stamp|is too short")
 """No node may say this unless the run has damaged a file."""
+TORN = re.compile(r"metadata ends with a damaged record|a damaged entry of recovery.removed")  # as after a power cut
 
 
 @cache
@@ -50,10 +51,11 @@ class LogReader(logging.Handler):
         if error is not None and not isinstance(error, SheepdogError):
             error.add_note(f"{kernel.current.process.name} has logged: {text}")
             kernel.fail(error)
-        elif BUGS.search(text) or (
-            record.levelno >= logging.WARNING and not self._world.damaged and DAMAGE.search(text)
-        ):
+        elif BUGS.search(text) or (record.levelno >= logging.WARNING and self._is_false_alarm(text)):
             kernel.fail(AssertionError(f"{kernel.current.process.name} has logged: {text}"))
+
+    def _is_false_alarm(self, text):
+        return not self._world.damaged and DAMAGE.search(text) and not TORN.search(text)
 
     def write(self, text):
         """It also takes the place of stdout and stderr."""

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from .plan import Plan
 
+ENVIRONMENT = {"PYTHONHASHSEED": "0", "SHEEPDOG_CERTIFICATE": ""}  # and no certificate of this machine
 CHECKOUT = Path(__file__).parents[3]
 
 
@@ -47,7 +48,7 @@ class Runner:
     def __init__(self):
         self._worker = subprocess.Popen(
             [sys.executable, "-m", "tests.simulation.product.worker"], cwd=CHECKOUT, process_group=0,
-            env=os.environ | {"PYTHONHASHSEED": "0"}, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            env=os.environ | ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         )  # fmt: skip
 
     def __enter__(self):

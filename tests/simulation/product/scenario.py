@@ -115,6 +115,8 @@ class Scenario:
                 problems[:] = [repr(error)]
             else:
                 problems[:] = [one.text for one in health.problems if one.severity and one.about not in expected]
+                if any(one.severity and one.about == "voter" for one in health.problems):
+                    self.operator.balance(world.members()[0])  # a host was away when another one joined
             if problems:
                 world.log(f"not healthy: {problems}")
                 sleep(1)
@@ -142,3 +144,5 @@ class Scenario:
             assert not result["unrepairable"], f"the scrub of {node.name} cannot repair {result['unrepairable']}"
             assert world.damaged or not result["found"], f"the scrub of {node.name} finds damage that nothing has done"
             kernel.marks["the scrub repairs a shard"] += result["repaired"]
+        if world.damaged:
+            self._heal()

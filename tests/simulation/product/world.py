@@ -6,7 +6,7 @@ import random
 from .system.kernel import Host, Process, Waiters, kernel, sleep
 from .system.network import network
 
-HEAL_S = 120.0  # for the cluster to do anything, once the faults are over
+HEAL_S = 150.0  # for the cluster to do anything, from the start of the last fault
 
 
 class World:
@@ -20,6 +20,7 @@ class World:
         self.status_changed = Waiters()  # of any node
         self.choices = {}  # of ``limits``, between faults that are not combined
         self.reckless = False  # this round may expose more hosts than the redundancy tolerates
+        self.struck_s = 0.0  # when the last fault began
         self.full_until_s = float("-inf")
         self.history, self.lines = [], []
         """What the operator and the faults did; and that together with the requests and the logs of all nodes."""
@@ -58,10 +59,10 @@ class World:
         """
         began_s = kernel.now
         while not (result := condition()):
-            if kernel.now > began_s + HEAL_S:
+            if kernel.now > max(began_s, self.struck_s) + HEAL_S:
                 states = "; ".join(f"{node.name}: {node.status or 'down'}" for node in self.nodes())
                 raise AssertionError(f"waiting in vain for {what() if callable(what) else what}\n{states}")
-            sleep(pause_s + (kernel.now - began_s) / 10)
+            sleep(pause_s + (kernel.now - max(began_s, self.struck_s)) / 10)
         return result
 
     def node_exited(self, node, code):
