@@ -55,6 +55,7 @@ from sheepdog.testing.kits.store_tools import get
 from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.testing.simulation.client import SimulatedClient
 from sheepdog.testing.simulation.networks import TwoNetworks
+from sheepdog.testing.simulation.shortcuts import shortcuts
 from sheepdog.testing.simulation.stores import SimulatedStore
 from sheepdog.testing.simulation.virtual_time import VirtualClock, VirtualTimers
 from sheepdog.wire.header import FLAG_WRITE, Request
@@ -98,9 +99,10 @@ def simulate(seed: int, scenario: Callable[[Simulation], Awaitable[T]], **option
             simulation.check()
         return result
 
+    clock = VirtualClock()
     try:
-        with raising_logged_bugs():
-            return trio.run(main, clock=VirtualClock())
+        with raising_logged_bugs(), shortcuts(clock):
+            return trio.run(main, clock=clock)
     except Exception as error:
         raise SimulationFailed(f"seed {seed}: {_first_line(error)}") from error
     finally:
