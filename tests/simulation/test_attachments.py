@@ -119,7 +119,7 @@ def revoke_during(fault, seed, *, policy=0, gateway=False):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
 
 
-@pytest.mark.parametrize("fault", slow_except([isolated, lagging, cut_from_one], lagging, cut_from_one))
+@pytest.mark.parametrize("fault", slow_except([isolated, lagging, cut_from_one], cut_from_one))
 def test_revocation(fault):
     """The volume stays as it was when the revocation returned, and the host's writes fail."""
     revoke_during(fault, 1)

@@ -18,7 +18,7 @@ from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import BLOCK, ZEROS, Guest, MiB
 from .managing import api, read, stored_keys
 from .test_faults import broken_connections
@@ -360,7 +360,8 @@ def test_moves_under_faults(redundancy, seed):
     under_load(seed, redundancy, (restarted, isolated, data_path_cut, broken_connections))
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-4"))
 @pytest.mark.parametrize("victims", ["gateway", "all"])
 def test_power_fails_during_a_move(victims, seed):
     """Acknowledged writes survive, and so does the next write through another gateway."""

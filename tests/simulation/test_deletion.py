@@ -222,6 +222,7 @@ def test_an_unfinished_clone(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_damaged_volume_goes_during_recovery(monkeypatch):
     """Recovery has given up on some of its objects by then. It must not go on missing them."""
     deleted, finish = trio.Event(), Recovery._finish

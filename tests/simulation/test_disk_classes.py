@@ -16,7 +16,7 @@ from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
 from sheepdog.testing.simulation import SimulatedSheep
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import Guest, SharedDisk
 from .operations import OBJECT_BYTES, Refused, Site, run
 from .outages import POLICY_2_1, Scene
@@ -173,7 +173,8 @@ def test_a_classic_cluster_has_no_classes():
     run(scenario, setup="classic")
 
 
-@pytest.mark.parametrize("policy", slow_except((0, POLICY_2_1), 0))
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", [0, POLICY_2_1])
 def test_a_move_keeps_the_full_redundancy(policy):
     """In the middle of it the cluster survives as many lost hosts as before, and an outage of all of them."""
 

@@ -7,8 +7,6 @@ from sheepdog.model.node import VnodeMode
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.workload import Workload
 
-from .cases import slow_except
-
 GiB = 1 << 30
 
 
@@ -63,7 +61,8 @@ def vnodes_of(simulation, number):
     return simulation.nodes[0].sheep.state.ring.nodes[number].vnodes
 
 
-@pytest.mark.parametrize("seed", slow_except([1, 2], 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
 def test_disks_under_load(seed):
     """Weights follow the disks by themselves, no acknowledged write is lost, and all copies are where the ring of disks
     wants them, also after a restart in the same epoch."""

@@ -105,8 +105,9 @@ def test_restarts_and_cancellation(monkeypatch, fixed):
     run(scenario)
 
 
-@pytest.mark.parametrize("hosts", slow_except((4, 6), 4))
-@pytest.mark.parametrize("kind", slow_except(KINDS, "2:1"))
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [4, 6])
+@pytest.mark.parametrize("kind", KINDS)
 def test_failures_during_a_drain_lose_nothing(kind, hosts):
     """The cluster survives as many lost hosts as without the drain, because the drained host keeps what it had."""
     policy, options = KINDS[kind]

@@ -1,11 +1,11 @@
 """A cluster under faults keeps what it acknowledged, and its copies equal. Every failure names its seed.
 
-SHEEPDOG_SEEDS chooses the seeds: "7" or "100-200"; SHEEPDOG_RATE the requests per second of each guest's lanes. What
-once found a bug stands in regressions.txt beside this file and always runs: lines of "fault seed rate".
+SHEEPDOG_SEEDS chooses the seeds: "7" or "100-200"; SHEEPDOG_RATE the requests per second of each guest's lanes. A
+seed that finds a bug becomes a test in ``test_rare_branches``.
 """
 
 import os
-from pathlib import Path
+from contextlib import nullcontext
 
 import pytest
 import trio
@@ -15,30 +15,14 @@ from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.recovery import lister
 from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
-from sheepdog.testing.simulation import SimulationFailed, simulate
+from sheepdog.testing.simulation import SimulationFailed, cluster, simulate
 from sheepdog.testing.simulation.workload import Workload
 
 from .cases import seeds, slow_except
+from .reaching import reaching, until
 
 COPIES = 3
 RATE = float(os.environ.get("SHEEPDOG_RATE", "8"))
-
-
-def case(faults, seed, rate, *, slow=False):
-    return pytest.param(faults, seed, rate, id=f"{faults.__name__}-{seed}-{rate:g}", marks=[pytest.mark.slow] * slow)
-
-
-def cases():
-    """(fault, seed, rate) of every run."""
-    chosen = [case(faults, seed, RATE, slow=(faults, seed) != (mixed, 1)) for faults in FAULTS for seed in seeds()]
-    for line in Path(__file__).with_name("regressions.txt").read_text().splitlines():
-        words = line.partition("#")[0].split()
-        if words:
-            name, seed, rate = words
-            chosen.append(
-                case(next(faults for faults in FAULTS if faults.__name__ == name), int(seed), float(rate), slow=True)
-            )
-    return chosen
 
 
 async def under_faults(simulation, faults, *, nodes=4, rounds=3, rate=RATE):
@@ -117,10 +101,11 @@ async def mixed(simulation, rng):
 FAULTS = (calm, broken_connections, killed, isolated, parted, mixed)
 
 
-@pytest.mark.parametrize(("faults", "seed", "rate"), cases())
-def test_acknowledged_writes_survive(faults, seed, rate):
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
+@pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
+def test_acknowledged_writes_survive(faults, seed):
     """Reads return what was acknowledged, and the copies are equal when the cluster has recovered."""
-    workload = simulate(seed, lambda simulation: under_faults(simulation, faults, rate=rate))
+    workload = simulate(seed, lambda simulation: under_faults(simulation, faults))
 
     assert workload.requests > 20
 
@@ -162,50 +147,26 @@ async def crowded(simulation, faults, *, gateways=0, **load):
 
 
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, seed):
     """The order of an object goes to gateways and back all the time, and nothing is lost by it.
 
     Odd seeds run without flushes, because the time that a flush takes hides some races.
     """
-    simulate(seed, lambda simulation: crowded(simulation, faults), nosync=bool(seed % 2))
+    with reaching(leases.Leases, "release"):
+        simulate(seed, lambda simulation: crowded(simulation, faults), nosync=bool(seed % 2))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("faults", slow_except((killed, mixed), mixed), ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("faults", [killed, mixed], ids=lambda faults: faults.__name__)
 def test_order_that_is_lent_to_gateways(faults, seed):
     """Also sheep that store nothing have it."""
-    simulate(seed, lambda simulation: crowded(simulation, faults, gateways=3), nosync=bool(seed % 2))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("eager")
-def test_client_that_went_unseen():
-    """A gateway that was cut off does not try again what its client has since sent through another."""
-    simulate(126, lambda simulation: crowded(simulation, mixed), setup="classic")  # where this seed found the bug
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("eager")
-def test_order_given_back_too_early(monkeypatch):
-    """The judge notices a gateway that gives an order back while changes of its own are under way."""
-
-    def hasty(lessee, oid, number, answer):
-        lessee.held.pop(oid, None)
-        answer(0)
-
-    async def no_fault(simulation, rng):
-        pass
-
-    def scenario(simulation):
-        return crowded(simulation, no_fault, gateways=1, blocks=3, discards=0, sectors=(200,), lanes=8)
-
-    monkeypatch.setattr(leases.Leases, "release", hasty)
-    with pytest.raises(SimulationFailed, match=r"differs|allowed"):
-        for seed in range(23, 300):  # about one seed in forty shows it
-            simulate(seed, scenario, nosync=True, latency_s=(0.0001, 0.02))
+    with reaching(leases.Leases, "release", lambda lessee, *_: not lessee.state.me.vnodes) as reached:
+        for tried in until(reached, seed):
+            simulate(tried, lambda simulation: crowded(simulation, faults, gateways=3), nosync=bool(seed % 2))
 
 
 BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}
@@ -213,10 +174,13 @@ BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 
 
 @pytest.mark.usefixtures("eager")
 @pytest.mark.parametrize("seed", slow_except(seeds(), 2))
-@pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize(
+    "faults", slow_except([broken_connections, mixed], broken_connections), ids=lambda faults: faults.__name__
+)
 def test_write_batches(faults, seed):
     """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
-    simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
+    with reaching(PeerPool, "broadcast", lambda pool, links, epoch, batch: len(batch) > 1):
+        simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
 
 
 @pytest.mark.slow
@@ -230,10 +194,26 @@ def test_batch_that_ends_too_early(monkeypatch):
         for _, done in list(batch) * len(links):
             pool.batcher.defer(lambda done=done: done(SUCCEEDED))
 
+    async def scenario(simulation):
+        await simulation.start(4)
+        await simulation.format(copies=COPIES, shift=20)
+        workload = Workload(simulation, rate=3000, **BATCHES | {"snapshots": 0, "discards": 0})
+        await workload.prepare(COPIES)
+        async with trio.open_nursery() as nursery:
+            await workload.run(nursery)
+            await trio.sleep(0.2)
+            simulation.network.partition(*([node.host] for node in simulation.nodes))
+            await trio.sleep(0.05)
+            workload.finish()
+            for node in simulation.nodes:  # what the network holds is lost
+                simulation.network.break_connections(node.host)
+            simulation.heal()
+        await judge(simulation, workload)
+
     monkeypatch.setattr(PeerPool, "broadcast", hasty)
     with pytest.raises(SimulationFailed, match=r"differs|allowed"):
-        for seed in range(20, 80):
-            simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES), setup="classic")
+        for seed in range(1, 10):
+            simulate(seed, scenario, setup="classic")
 
 
 @pytest.mark.slow
@@ -318,7 +298,7 @@ def test_broken_invariant_fails_the_run(monkeypatch):
 
     monkeypatch.setattr(FanOut, "stored", twice)
     with pytest.raises(SimulationFailed, match="more results than nodes"):
-        simulate(1, lambda simulation: under_faults(simulation, calm, rounds=1))
+        simulate(1, lambda simulation: under_faults(simulation, calm, rounds=1, rate=1))
 
 
 @pytest.mark.slow
@@ -336,6 +316,20 @@ def test_one_seed_one_history():
     assert history(11) != history(13)
 
 
+@pytest.mark.slow
+def test_shortcuts_keep_the_history(monkeypatch):
+    """The cheaper calls of trio and anyio leave the order of all tasks as it is."""
+
+    async def scenario(simulation):
+        await under_faults(simulation, killed, nodes=3, rounds=1, rate=0.5)
+        return simulation.history, trio.current_time(), trio._core._run._r.random()
+
+    history = simulate(1, scenario, setup="classic")
+    monkeypatch.setattr(cluster, "shortcuts", nullcontext)
+
+    assert simulate(1, scenario, setup="classic") == history
+
+
 def test_the_judge_notices():
     """A copy that rots is found by the comparison of the disks, and the failure names the seed."""
 
@@ -343,7 +337,7 @@ def test_the_judge_notices():
         from sheepdog.contracts.store import REPLICA, ShardKey
         from sheepdog.model.ids import data_oid
 
-        workload = await under_faults(simulation, calm, rounds=1)
+        workload = await under_faults(simulation, calm, rounds=1, rate=2)
         index = min(workload.owners)
         oid = data_oid(workload.owners[index], index)
         holder = next(iter(simulation.copies_of(oid, COPIES)))

@@ -5,13 +5,14 @@ from functools import partial
 import pytest
 import trio
 
-from sheepdog.daemon.requests.fencing import FENCE_S, FENCE_S_MAX
+from sheepdog.daemon.requests.fencing import FENCE_S, FENCE_S_MAX, Fences
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 
 from .cases import slow_except
+from .reaching import reaching
 
 COPIES = 2
 OLD, NEW = b"old" * 512, b"new" * 512
@@ -43,8 +44,8 @@ async def isolated(simulation, gateway, primary):
 
 
 @pytest.mark.parametrize("seed", slow_except(range(2), 0))
-@pytest.mark.parametrize("through_primary", [False, True], ids=["gateway", "primary"])
-@pytest.mark.parametrize("lasting_s", [0.3, 4.0])
+@pytest.mark.parametrize("through_primary", slow_except([False, True], False), ids=["gateway", "primary"])
+@pytest.mark.parametrize("lasting_s", slow_except([0.3, 4.0], 4.0))
 @pytest.mark.parametrize("fault", [cut, cut_and_broken, isolated])
 def test_a_write_that_was_given_up_is_not_made_after_newer_ones(fault, lasting_s, through_primary, seed):
     """A guest whose gateway cannot reach the primary goes on through another sheep, or the primary itself; the write
@@ -81,7 +82,10 @@ def test_a_write_that_was_given_up_is_not_made_after_newer_ones(fault, lasting_s
         await simulation.idle()
         return took
 
-    assert simulate(seed, scenario) < 3
+    # The primary asks for a mark behind the held write, and ends the connection if the network holds that too long.
+    held = fault is not cut_and_broken and lasting_s > FENCE_S
+    with reaching(Fences, "_end", lambda fences, one: one in fences._left) if held else reaching(Fences, "make"):
+        assert simulate(seed, scenario) < 3
 
 
 async def heal_later(simulation, after_s):

@@ -124,7 +124,7 @@ def test_a_node_refuses(obstacle, tear):
 
 
 @pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
-@pytest.mark.parametrize("victim", ["gateway", "other"])
+@pytest.mark.parametrize("victim", slow_except(["gateway", "other"], "gateway"))
 def test_a_host_dies_meanwhile(victim, seed):
     """Each acknowledged write is on all replicas, each other one is there or not, and the volume takes more writes."""
 
@@ -135,6 +135,7 @@ def test_a_host_dies_meanwhile(victim, seed):
             with guest.sheep.batcher:
                 guest.volume.write(index * MiB, DATA, lambda error, _, index=index: error or acknowledged.add(index))
             await trio.sleep(rng.uniform(0, 0.002))
+        assert len(acknowledged) < OBJECTS, "no write is under way"
         dead = 0 if victim == "gateway" else rng.randrange(1, 4)
         await simulation.kill(dead, power=not simulation.nosync)
         await trio.sleep(rng.uniform(0, 8))

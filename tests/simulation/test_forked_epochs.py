@@ -39,7 +39,7 @@ async def fork(scene):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", [(2, 1, 0), (1, 2, 0), (2, 0)], ids=str)
+@pytest.mark.parametrize("order", [(2, 1, 0), (1, 2, 0), (2, 0)], ids=lambda order: "".join(map(str, order)))
 @pytest.mark.parametrize(("epochs", "skew_s"), [(1, 3600), (2, 0)], ids=["wrong clock", "higher number"])
 def test_the_continued_history_counts(order, epochs, skew_s):
     """Neither a later time nor a higher number makes the absent host's epoch the cluster's."""

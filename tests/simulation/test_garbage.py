@@ -26,21 +26,36 @@ def _payloads(holder):
             yield from _payloads(referent)
 
 
+@pytest.fixture(autouse=True)
+def young_objects():
+    """All objects of the test stay in the two young generations, so no collection has to search the whole process."""
+    gc.collect(1)
+    gc.disable()
+    yield
+    gc.enable()
+
+
 @contextmanager
 def no_data_in_cycles():
-    gc.collect()
-    gc.disable()
+    gc.collect(0)
     try:
         yield
         gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
+        gc.collect(1)
         held = [size for garbage in gc.garbage for size in _payloads(garbage)]
         names = {getattr(garbage, "__qualname__", type(garbage).__name__) for garbage in gc.garbage}
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
-        gc.enable()
     assert not held, f"{sum(held)} bytes wait for the collector, beside {sorted(names)}"
+
+
+def test_a_cycle_is_noticed():
+    """Also one that is older than the block."""
+    cycle = [bytes(PAYLOAD_BYTES_MIN)]
+    cycle.append(cycle)
+    with pytest.raises(AssertionError, match="wait for the collector"), no_data_in_cycles():
+        del cycle
 
 
 @pytest.mark.parametrize(("thin", "policy"), [(True, 0), (True, 0x11), (False, 0)], ids=["thin", "erasure", "classic"])

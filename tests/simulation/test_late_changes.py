@@ -23,6 +23,7 @@ from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
 
+from .cases import slow_except
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
 from .managing import api
 
@@ -31,19 +32,28 @@ DELAY_S = 4
 LAST = 8
 
 
-def delay(monkeypatch, simulation, owner, name, seconds=DELAY_S):
-    """Calls of the method take effect later, as behind a slow network."""
-    method, batcher = getattr(owner, name), simulation.nodes[2].sheep.batcher
+@pytest.fixture
+def delay():
+    """Makes the calls of a method take effect later, as behind a slow network. The test must make such a call."""
+    unreached = set()
 
-    def delayed(*arguments, **options):
-        async def later():
-            await trio.sleep(seconds)
-            with batcher:
-                method(*arguments, **options)
+    def delay(monkeypatch, simulation, owner, name, seconds=DELAY_S):
+        method, batcher = getattr(owner, name), simulation.nodes[2].sheep.batcher
 
-        trio.lowlevel.spawn_system_task(later)
+        def delayed(*arguments, **options):
+            async def later():
+                await trio.sleep(seconds)
+                with batcher:
+                    method(*arguments, **options)
 
-    monkeypatch.setattr(owner, name, delayed)
+            unreached.discard(name)
+            trio.lowlevel.spawn_system_task(later)
+
+        unreached.add(name)
+        monkeypatch.setattr(owner, name, delayed)
+
+    yield delay
+    assert not unreached
 
 
 async def guests(simulation, objects=1):
@@ -70,7 +80,7 @@ async def dropped(outcome):
 
 
 @pytest.mark.parametrize("seconds", [0.5, DELAY_S])
-def test_attempt_that_finds_its_object_freed(monkeypatch, seconds):
+def test_attempt_that_finds_its_object_freed(monkeypatch, delay, seconds):
     """The write is not repeated, because the guest itself may have freed the object."""
 
     async def scenario(simulation):
@@ -85,7 +95,7 @@ def test_attempt_that_finds_its_object_freed(monkeypatch, seconds):
     simulate(1, scenario)
 
 
-def test_last_part_of_a_large_write(monkeypatch):
+def test_last_part_of_a_large_write(monkeypatch, delay):
     """It would begin only after the first parts have ended."""
 
     async def scenario(simulation):
@@ -115,7 +125,7 @@ def test_write_behind_a_limit():
     simulate(1, scenario)
 
 
-def test_write_behind_a_fence(monkeypatch):
+def test_write_behind_a_fence(monkeypatch, delay):
     """A change that waited for a fence is late by the time since its arrival."""
 
     async def scenario(simulation):
@@ -164,13 +174,15 @@ async def all_read(simulation, offset):
     return {await (await Guest.open(node)).read(offset) for node in simulation.nodes}
 
 
-@pytest.mark.parametrize("successor", ["without the lease", "with the lease", "on the same node"])
+@pytest.mark.parametrize(
+    "successor", slow_except(["without the lease", "with the lease", "on the same node"], "with the lease")
+)
 @pytest.mark.parametrize(
     ("length", "owner", "name"),
     [(MiB, References, "_write_map"), (BLOCK, _Discard, "_look")],
     ids=["a whole object", "the rest of an object"],
 )
-def test_discard_that_frees_its_object_late(monkeypatch, length, owner, name, successor):
+def test_discard_that_frees_its_object_late(monkeypatch, delay, length, owner, name, successor):
     """The guest writes to the object that its discard has yet to free. The write stays."""
 
     async def scenario(simulation):
@@ -210,6 +222,7 @@ def test_discard_of_a_dead_gateway(monkeypatch, successor):
             patch.setattr(PeerPool, "broadcast", lambda *arguments, **_: held.append(arguments))
             give_up_discard(first, at, MiB)
             await trio.sleep(0.5)
+        assert held
         await next(node for node in simulation.nodes if node.sheep is first.sheep).kill()
         async with trio.open_nursery() as nursery:
             if successor == "an open connection":
@@ -290,7 +303,7 @@ def test_creation_that_outlives_its_connection(monkeypatch):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(other.write, at + BLOCK, NEW)
             await trio.sleep(1)
-            assert connection.open
+            assert held and connection.open
             with third.sheep.batcher:
                 for arguments in held:
                     Changes.apply(*arguments)
@@ -320,7 +333,7 @@ def test_discard_in_the_network():
 
 
 @pytest.mark.parametrize("ahead", ["its own", "another guest's"])
-def test_discard_behind_a_map_write(monkeypatch, ahead):
+def test_discard_behind_a_map_write(monkeypatch, delay, ahead):
     """It waits at its gateway until a slow map write has ended, and is late by then."""
 
     async def scenario(simulation):
@@ -339,7 +352,7 @@ def test_discard_behind_a_map_write(monkeypatch, ahead):
     simulate(1, scenario)
 
 
-def test_discard_that_could_share_a_map_write(monkeypatch):
+def test_discard_that_could_share_a_map_write(monkeypatch, delay):
     """The map write fails, and is repeated for another guest of the same node, but without the discard."""
 
     async def scenario(simulation):
@@ -399,7 +412,7 @@ def test_map_write_that_outlives_its_connection(monkeypatch):
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["another node", "the same node"])
-def test_write_that_outlasts_a_snapshot(monkeypatch, number):
+def test_write_that_outlasts_a_snapshot(monkeypatch, delay, number):
     """The snapshot fails, because the write could still change it. The volume stays writable, and keeps the write."""
 
     async def scenario(simulation):

@@ -4,9 +4,12 @@ import pytest
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.daemon.volume_io.object_requests import Part
 from sheepdog.testing.simulation import simulate
+from sheepdog.wire.results import Result
 
 from .cases import slow_except
+from .reaching import reaching
 
 MiB, BLOCK = 1 << 20, 4096
 OBJECTS = 12
@@ -17,7 +20,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("late_s", slow_except([0.3, 1.0], 0.3))
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("change", slow_except(CHANGES, "write"))
 def test_guest_of_the_sheep_that_hears_last(change, late_s):
     """Its changes wait and are made, however soon each refusal comes."""
 
@@ -61,4 +64,5 @@ def test_guest_of_the_sheep_that_hears_last(change, late_s):
             made.set()
         await simulation.idle()
 
-    simulate(1, scenario, latency_s=(0.0001, 0.0003))
+    with reaching(Part, "failed", lambda part, result: result == Result.READONLY):
+        simulate(1, scenario, latency_s=(0.0001, 0.0003))

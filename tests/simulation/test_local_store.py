@@ -72,14 +72,9 @@ def machines(monkeypatch, tmp_path):
         made.abandon(store)
 
 
-@pytest.mark.parametrize(
-    ("faults", "seed"),
-    [
-        pytest.param(faults, seed, marks=[pytest.mark.slow] * ((faults, seed) != (killed, 1)))
-        for faults in (killed, isolated, broken_connections)
-        for seed in seeds()[:3]
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds()[:3])
+@pytest.mark.parametrize("faults", [killed, isolated, broken_connections], ids=lambda faults: faults.__name__)
 def test_faults_on_the_local_store(machines, faults, seed):
     """Nothing that was acknowledged is lost, the replicas are equal, and no store takes a crash for damage."""
 

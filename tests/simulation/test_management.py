@@ -242,7 +242,7 @@ def test_lists_during_snapshots():
     on_cluster(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1, 2))
+@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
 def test_a_node_dies_during_calls(seed):
     """The caller repeats its calls on another node, and ends with exactly one of everything."""
 

@@ -19,7 +19,7 @@ from sheepdog.testing.simulation.cluster import SimulationFailed
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import MiB
 from .managing import api
 from .operations import run, vote
@@ -120,7 +120,8 @@ async def outages(simulation, rounds=8):
         registers.check()
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-6"))
 def test_outages_in_the_middle_of_changes(monkeypatch, seed):
     """Hosts are absent, slow and lose power, and the cluster continues with any two of them if it may."""
     vote(monkeypatch, 0, 1, 2)
@@ -292,6 +293,7 @@ async def check_upgraded(simulation, volumes):
     assert (await one.restore_volume(*await one.list_trash())).labels == {"of": "old"}
 
 
+@pytest.mark.slow
 def test_migration_with_an_absent_host():
     """That host is the first after the next outage, and its former file has a volume that was deleted since."""
 

@@ -22,7 +22,7 @@ def test_a_dead_second_network_is_done_without(caplog):
         await simulation.start(4)
         await simulation.format(copies=COPIES, shift=20)
         epoch = simulation.nodes[0].sheep.state.epoch
-        workload = Workload(simulation, rate=20, snapshots=0, discards=0)
+        workload = Workload(simulation, rate=8, snapshots=0, discards=0)
         await workload.prepare(COPIES)
         async with trio.open_nursery() as nursery:
             await workload.run(nursery)

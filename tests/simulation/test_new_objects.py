@@ -13,7 +13,13 @@ OBJECTS = 16
 
 
 @pytest.mark.parametrize(
-    ("shards", "policy", "change"), [(3, 0x11, "death"), (3, 0x11, "join"), (1, 0, "join"), (2, 0, "death")]
+    ("shards", "policy", "change"),
+    [
+        pytest.param(3, 0x11, "death", marks=pytest.mark.slow),
+        pytest.param(3, 0x11, "join", marks=pytest.mark.slow),
+        (1, 0, "join"),
+        (2, 0, "death"),
+    ],
 )
 def test_not_named_yet(shards, policy, change):
     """Recovery brings them to their new holders, though no volume names them."""

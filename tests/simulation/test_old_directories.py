@@ -8,6 +8,7 @@ import trio
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import slow_except
 from .outages import POLICY_2_1, Scene, survive_ends
 
 
@@ -16,9 +17,11 @@ def refusals(monkeypatch):
     return survive_ends(monkeypatch)
 
 
-@pytest.mark.parametrize("order", [(2, 0, 1), (0, 1, 2)], ids=["old copy first", "old copy last"])
-@pytest.mark.parametrize("policy", [0, POLICY_2_1], ids=["copies", "2:1"])
-@pytest.mark.parametrize("end", ["shutdown", "crash"])
+@pytest.mark.parametrize(
+    "order", slow_except([(2, 0, 1), (0, 1, 2)], (2, 0, 1)), ids=["old copy first", "old copy last"]
+)
+@pytest.mark.parametrize("policy", slow_except([0, POLICY_2_1], 0), ids=["copies", "2:1"])
+@pytest.mark.parametrize("end", slow_except(["shutdown", "crash"], "crash"))
 def test_old_copy_is_rebuilt(end, policy, order):
     """After all hosts have stopped, an old copy from the same epoch is replaced by what the others have."""
 

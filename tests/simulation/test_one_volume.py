@@ -1,6 +1,6 @@
 """Guests of several sheep write and free neighbouring blocks of one object: each has a disk of its own in them.
 
-SHEEPDOG_SEEDS chooses the seeds, as in ``test_faults``. Seed 105 with strips once read holes that others had filled.
+SHEEPDOG_SEEDS chooses the seeds, as in ``test_faults``.
 """
 
 import random
@@ -9,10 +9,12 @@ import pytest
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.daemon.volume_io.object_requests import Write
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except
+from .reaching import reaching
 
 GUESTS, BLOCK = 5, 4096
 ANSWER_S = 20.0  # virtual
@@ -20,7 +22,7 @@ COPIES, TWO_ONE = 0, 0x11
 
 
 @pytest.mark.parametrize("seed", slow_except(seeds("104-105"), 104))
-@pytest.mark.parametrize("policy", [COPIES, TWO_ONE], ids=["copies", "strips"])
+@pytest.mark.parametrize("policy", slow_except([COPIES, TWO_ONE], COPIES), ids=["copies", "strips"])
 def test_neighbouring_blocks(seed, policy):
     """Every request is answered in time, and every sheep reads what was acknowledged last."""
 
@@ -60,4 +62,7 @@ def test_neighbouring_blocks(seed, policy):
         await simulation.settled()
         await simulation.idle()
 
-    simulate(seed, scenario, redundancies=(sheepdog_redundancy(),))
+    with reaching(Write, "_submit_create") as creations:
+        simulate(seed, scenario, redundancies=(sheepdog_redundancy(),))
+
+    assert len(creations) > 1, "the object was never freed and created again"

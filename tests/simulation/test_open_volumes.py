@@ -42,8 +42,9 @@ async def data_path_cut(simulation, rng):
     simulation.heal()
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("cluster", slow_except(CLUSTERS, "3 copies"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("cluster", CLUSTERS)
 def test_shared_volume_under_faults(cluster, seed):
     """Writes, zeroes, trims and snapshots through several sheep: every request succeeds, and every read is current."""
     hosts, policy = CLUSTERS[cluster]
@@ -152,7 +153,7 @@ MISSED = {
 }
 
 
-@pytest.mark.parametrize("setup", ["init", "classic"])
+@pytest.mark.parametrize("setup", slow_except(["init", "classic"], "init"))
 @pytest.mark.parametrize("what", MISSED)
 def test_what_a_node_has_missed(what, setup):
     """The guest goes on with its volume after any snapshots, as a backup takes and deletes. It never gets another."""

@@ -131,8 +131,9 @@ def test_there_and_back_under_guests(way):
     on_thin(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-3"), 1))
-@pytest.mark.parametrize("fault", slow_except(["leader", "any", "lost", "all"], "leader"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-3"))
+@pytest.mark.parametrize("fault", ["leader", "any", "lost", "all"])
 def test_hosts_die(fault, seed):
     """At any moment of a move, any host can die or all can lose power, and every byte stays readable."""
 
@@ -164,7 +165,8 @@ def test_hosts_die(fault, seed):
     on_thin(scenario, seed)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-3"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-3"))
 def test_a_second_operator(seed):
     """Snapshots, rollbacks, renames, resizes and other moves during a move change nothing but its duration."""
 
@@ -264,7 +266,8 @@ def test_refusals_and_waiting():
     on_thin(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-3"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-3"))
 def test_flatten(seed):
     """A clone that is attached elsewhere and written meanwhile ends up with only its own objects, although the leader
     dies. Deleting the parent then frees all of the parent's."""

@@ -8,7 +8,7 @@ import trio
 from sheepdog.errors import SheepdogError
 from sheepdog.testing.verifying import guest as verifying
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import BLOCK, Guest, MiB, make_disk
 from .operations import run
 
@@ -22,7 +22,7 @@ class Roamer:
     def __init__(self, simulation, nursery):
         self.simulation, self.nursery, self.random = simulation, nursery, simulation.random
         self.verifier = verifying.Guest(name="roamer", atomic_bytes=256)
-        self.faults, self.faulty = 0, False
+        self.faults, self.faulty, self.given_up = 0, False, 0
 
     async def run(self):
         while self.faults < FAULTS:
@@ -48,6 +48,7 @@ class Roamer:
                 for _ in range(self.random.choice((1, 1, 3))):
                     request = self.random.choice([self._write, self._free, self.check] * 2 + [self._write, self._zero])
                     nursery.start_soon(self._try, partial(request, guest, self.random.randrange(OBJECTS * BLOCKS)))
+        self.given_up += patience.cancelled_caught
         return not patience.cancelled_caught
 
     async def _fail_link(self, host):
@@ -91,7 +92,8 @@ def offset_of(block):
     return block // BLOCKS * MiB + block % BLOCKS * BLOCK
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-4"))
 @pytest.mark.parametrize("policy", [0, 0x11], ids=["copies", "erasure"])
 def test_roaming_guest(policy, seed):
     """No change that the guest has given up replaces one of its later writes."""
@@ -101,6 +103,7 @@ def test_roaming_guest(policy, seed):
         async with trio.open_nursery() as nursery:
             roamer = Roamer(simulation, nursery)
             await roamer.run()
+        assert roamer.given_up
         await simulation.idle()
         roamer.verifier.history.settle(roamer.verifier.history.now())
         for node in simulation.nodes:

@@ -10,6 +10,7 @@ from sheepdog.errors import InvalidParameters
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import slow_except
 from .managing import MiB, api, read, write
 from .real_stores import real_stores
 
@@ -49,7 +50,7 @@ def shard_indexes(node):
     return {key.index for key in list(node.sheep.backend.store.keys()) if key.index >= 0}
 
 
-@pytest.mark.parametrize("trouble", [None, "older release", "the relative changes"])
+@pytest.mark.parametrize("trouble", slow_except([None, "older release", "the relative changes"], None))
 def test_generations(monkeypatch, tmp_path, trouble):
     """Where a node cannot name or keep a base, it gets whole shards."""
     ask, closest = Censuses.ask, patch_bases.closest

@@ -260,7 +260,8 @@ def check(history, subset, result):
         assert listed < OBJECTS * MiB, "it lists everything"
 
 
-@pytest.mark.parametrize("seed", [pytest.param(one, marks=[pytest.mark.slow] * (one > 1)) for one in seeds("1-4")])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-4"))
 def test_every_subset(directories, tmp_path, seed):
     """The two lowest bits of the seed choose an erasure code, and encryption."""
     history = History(directories, seed)

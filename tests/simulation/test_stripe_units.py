@@ -12,7 +12,7 @@ from sheepdog.model.ids import inode_oid, is_data, vid_of
 from sheepdog.testing.verifying import guest as verifying
 from sheepdog_redundancy_ec.scheme import ErasureScheme
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import BLOCK, Guest, SharedDisk
 from .managing import MiB, api, read, stored_keys
 from .operations import run
@@ -84,6 +84,7 @@ def test_waits_for_the_feature(setup):
     run(scenario, setup=setup)
 
 
+@pytest.mark.slow
 def test_conversion_under_guests(monkeypatch):
     """A move to the same code converts a volume and its snapshots. A clone of it reads and writes as before."""
 
@@ -116,8 +117,9 @@ def test_conversion_under_guests(monkeypatch):
     on_thin(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-3"), 1))
-@pytest.mark.parametrize("event", slow_except(["cancel", "host", "all"], "cancel"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-3"))
+@pytest.mark.parametrize("event", ["cancel", "host", "all"])
 def test_interrupted_conversion(event, seed, monkeypatch):
     """A cancellation brings the classic stripes back. A dead host or a power failure only delays the conversion."""
 
@@ -147,6 +149,7 @@ def test_interrupted_conversion(event, seed, monkeypatch):
     on_thin(scenario, seed)
 
 
+@pytest.mark.slow
 def test_shards_of_the_former_layout(monkeypatch):
     """A host that has missed a conversion returns with shards under the same keys. No rebuild mixes them in."""
 
@@ -172,8 +175,9 @@ def test_shards_of_the_former_layout(monkeypatch):
     on_thin(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 2))
-@pytest.mark.parametrize("fault", slow_except(["one", "all", "all and a disk"], "all and a disk"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-4"))
+@pytest.mark.parametrize("fault", ["one", "all", "all and a disk"])
 def test_interrupted_partial_writes(fault, seed, machines, monkeypatch, tmp_path):
     """Nodes die during writes of single blocks. Each block is old or new, and its neighbour in the stripe is intact."""
     monkeypatch.setattr(leases, "FORWARDED_MAX", 1 if seed % 2 else 1 << 30)

@@ -10,7 +10,8 @@ from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except
-from .test_faults import FAULTS, judge, killed, mixed
+from .reaching import reaching
+from .test_faults import FAULTS, judge, mixed
 
 POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
 SECTOR_BYTES = 512
@@ -72,11 +73,12 @@ def run(seed, faults, guests, **options):
             workload.finish()
         await judge(simulation, workload)
 
-    simulate(seed, scenario, redundancies=(sheepdog_redundancy(),), **options)
+    with reaching(leases.Leases, "_grant"):
+        simulate(seed, scenario, redundancies=(sheepdog_redundancy(),), **options)
 
 
 @pytest.mark.parametrize("seed", seeds("1"))
-@pytest.mark.parametrize("guests", [1, 3])
+@pytest.mark.parametrize("guests", slow_except([1, 3], 3))
 @pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, guests, seed):
     """With one guest faults strike during long leases, with three while the order goes back and forth."""
@@ -89,9 +91,3 @@ def test_order_that_is_lent(faults, guests, seed):
 def test_classic_stripes(guests, seed):
     """The same with stripes of 512 bytes, where a write of whole sectors reads nothing and changes every strip."""
     run(seed, mixed, guests, setup="classic")
-
-
-@pytest.mark.parametrize("seed", slow_except([15, 26], 26))
-def test_holder_that_missed_a_change(seed):
-    """It is back before the object is rebuilt, with a strip that does not fit the others."""
-    run(seed, killed, 1, setup="classic")  # where these seeds found the bug

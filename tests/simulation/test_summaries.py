@@ -121,7 +121,7 @@ def test_only_what_changed_is_marked_stale(retired, absence):
     simulate(1, scenario, setup="init")
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_except(range(3), 0))
 def test_host_with_two_nodes(retired, seed):
     """The nodes of one zone leave and return one after the other, and keep most of their objects."""
 
@@ -162,6 +162,7 @@ def test_record_that_was_lost():
     simulate(1, overlapping_absences, setup="init")
 
 
+@pytest.mark.slow
 def test_planted_trust_in_a_new_record(monkeypatch):
     """The test notices a node that answers for epochs that it has not recorded."""
     answer = ChangeRecord.answer
@@ -287,9 +288,10 @@ def short_memory(monkeypatch):
     monkeypatch.setattr("sheepdog.daemon.objects.settler.LONG_PERIOD_S", 0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_memory")
-@pytest.mark.parametrize("nodes", slow_except([3, 5], 3))
-@pytest.mark.parametrize("seed", slow_except(seeds("1-3"), 1))
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("seed", seeds("1-3"))
 def test_absences_under_guests(seed, nodes):
     """No read returns an outdated block, and all replicas are equal in the end."""
     simulate(seed, lambda simulation: sparse_writes(simulation, nodes), setup="init")
@@ -297,13 +299,11 @@ def test_absences_under_guests(seed, nodes):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_memory")
-@pytest.mark.parametrize("bug", ["changes are not recorded", "the record is asked only before the join", "all is kept"])
+@pytest.mark.parametrize("bug", ["changes are not recorded", "the record is asked only before the join"])
 def test_planted_bugs_under_guests(monkeypatch, bug):
     """The guests and the comparison of the disks notice each of them."""
     if bug == "changes are not recorded":
         monkeypatch.setattr(ChangeRecord, "_collect", lambda record: record._shards.changed.clear())
-    elif bug == "all is kept":
-        monkeypatch.setattr(Aside, "_keeps_all", lambda aside, rings: aside._checked is not None)
     else:
         answer = ChangeRecord.answer
         monkeypatch.setattr(
@@ -311,11 +311,29 @@ def test_planted_bugs_under_guests(monkeypatch, bug):
                 str(question["since"]), answer(record, question)
             ) | {"epoch": record._state.epoch},
         )  # fmt: skip
-    # Only one seed in twenty shows that all is kept, so those begin at one that does.
-    nodes, tried = (5, range(40, 140)) if bug == "all is kept" else (3, range(1, 20))
     with pytest.raises(SimulationFailed, match=r"differs|allowed|explains|returned"):
-        for seed in tried:
-            simulate(seed, lambda simulation: sparse_writes(simulation, nodes), setup="init")
+        for seed in range(1, 20):
+            simulate(seed, lambda simulation: sparse_writes(simulation, 3), setup="init")
+
+
+@pytest.mark.parametrize("planted", slow_except([False, True], False), ids=["as it is", "planted: all is kept"])
+def test_replicas_that_were_handed_back(monkeypatch, planted):
+    """A node has stood in for an absent one, and does so again after the objects have changed."""
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, zones=range(4))
+        await away(simulation, 3)
+        await disk.check()
+        await back(simulation, 3)
+        await disk.write(disk.oids, b"y")
+        await trio.sleep(FORGOTTEN_S)
+        await away(simulation, 3)
+        await disk.check()
+
+    if planted:
+        monkeypatch.setattr(Aside, "_keeps_all", lambda aside, rings: aside._checked is not None)
+    with pytest.raises(SimulationFailed, match=r"differs|outdated") if planted else nullcontext():
+        simulate(1, scenario, setup="init")
 
 
 async def coded_absence(simulation, asked):
@@ -351,7 +369,7 @@ def test_shards_that_come_back(monkeypatch, planted):
 
         monkeypatch.setattr(batches, "changed_since", nothing)
     with pytest.raises(SimulationFailed, match="outdated") if planted else nullcontext():
-        for seed in range(1, 5 if planted else 2):  # the primary's rebuild often comes first, and hides the bug
+        for seed in range(1, 20 if planted else 2):  # the primary's rebuild often comes first, and hides the bug
             read, changed = simulate(seed, lambda simulation: coded_absence(simulation, asked), **options)
             assert read <= changed
 

@@ -341,7 +341,7 @@ def _items(volume):
     return {("label", *pair) for pair in volume.labels.items()} | {("host", host) for host in hosts}
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("0-19"), *range(5)))
+@pytest.mark.parametrize("seed", slow_except(seeds("0-19"), 4))
 def test_two_tenants_and_an_operator(seed, monkeypatch):
     """No tenant sees or changes what is outside its scope, exceeds its quota, or undoes what the operator has set."""
     monkeypatch.setattr("sheepdog.daemon.metadata.settings.TOTAL_BYTES_MAX", SETTINGS_BYTES)

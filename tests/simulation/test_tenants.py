@@ -265,6 +265,7 @@ def test_a_cluster_of_the_former_release():
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_records_do_not_pile_up(monkeypatch):
     """The records of deleted snapshots go, and those of the others stay."""
     monkeypatch.setattr("sheepdog.daemon.management.holdings.AT_ONCE", 4)

@@ -44,6 +44,12 @@ def voters(monkeypatch):
     return words
 
 
+@pytest.fixture
+def short_grace(monkeypatch):
+    """For the tests that wait for several grace periods."""
+    monkeypatch.setitem(globals(), "GRACE_S", 10)
+
+
 async def advice(scene, number=0):
     """What ``dog cluster health`` recommends."""
     return judge(Facts([Member("host", await scene.sheep(number).control.health.facts())]))[0].advice
@@ -85,7 +91,7 @@ def test_continues_after_the_grace_period(hosts, policy, back):
 
 
 @pytest.mark.parametrize("seed", slow_except([1, 2], 2))
-@pytest.mark.parametrize("policy", [0, POLICY_2_1], ids=["copies", "2:1"])
+@pytest.mark.parametrize("policy", slow_except([0, POLICY_2_1], 0), ids=["copies", "2:1"])
 def test_outage_in_the_middle_of_writes(policy, seed):
     """Writes that were under way leave no difference, although one host and its crash notes come back only later."""
 
@@ -112,6 +118,7 @@ def test_outage_in_the_middle_of_writes(policy, seed):
     run(scenario, seed, nosync=False)
 
 
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "policy", "volume_copies", "back", "words"),
@@ -181,6 +188,7 @@ def test_recovery_that_had_not_finished(finished):
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 def test_host_that_was_being_rebuilt():
     """A host that had not got its objects back after the loss of its disk does not count as having them."""
 
@@ -198,6 +206,7 @@ def test_host_that_was_being_rebuilt():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_later_epoch_of_the_absent_host():
     """Hosts that stopped one after the other wait for the last one, which may have acknowledged writes alone."""
 
@@ -220,6 +229,7 @@ def test_later_epoch_of_the_absent_host():
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 def test_old_copy_is_no_witness():
     """A host that has come back from an old copy may have forgotten a later epoch."""
 
@@ -237,6 +247,7 @@ def test_old_copy_is_no_witness():
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["shutdown", "crash"])
 def test_external_coordination_service(voters, end):
@@ -256,6 +267,7 @@ def test_external_coordination_service(voters, end):
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 def test_classic_sheep_waits():
     """One sheep without the option keeps the cluster waiting, and gives the advice that it always gave."""
 
@@ -292,7 +304,7 @@ def test_rename_before_the_outage(monkeypatch, absent):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", [(2, 1, 0), (2, 0), (1, 2, 0)], ids=str)
+@pytest.mark.parametrize("order", [(2, 1, 0), (2, 0), (1, 2, 0)], ids=lambda order: "".join(map(str, order)))
 def test_epoch_that_only_the_absent_host_logged(order):
     """The others continue under the same number. After the next outage their epoch counts, whoever starts first."""
 
@@ -341,6 +353,7 @@ def test_only_voters_make_the_majority(monkeypatch, voters, back, continues):
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.slow
 @pytest.mark.parametrize("stopped", [True, False], ids=["stopped", "crashed"])
 def test_return_that_the_outage_cuts_off(stopped):
@@ -367,6 +380,7 @@ def test_return_that_the_outage_cuts_off(stopped):
     run(scenario)
 
 
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["member", "earlier member", "second crash", "no data path"])
 def test_vote_before_the_join(monkeypatch, case):

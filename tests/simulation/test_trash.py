@@ -125,7 +125,7 @@ def test_expiry(skews):
     on_cluster(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1, 2))
+@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
 @pytest.mark.parametrize("victims", slow_except([(0,), (0, 1, 2)], (0,)))
 def test_nodes_die(seed, victims):
     """Whenever a deletion or restore is interrupted, the volume is either there or in the trash, with its data."""

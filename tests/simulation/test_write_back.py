@@ -319,8 +319,9 @@ async def power_cycled(simulation, rng):
     await simulation.restart(node.number)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), pytest.param(4, 2, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), (4, 2)])
 def test_faults(seed, hosts, copies):
     """Single faults cause no error and no stale read. At the end all hosts lose power, and flushed writes are there."""
 

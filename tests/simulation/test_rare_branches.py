@@ -1,0 +1,173 @@
+"""Races that random faults once found in one seed of hundreds. Each test arranges its race, and asserts that it ran."""
+
+from contextlib import nullcontext
+
+import pytest
+import trio
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import leases
+from sheepdog.daemon.objects.attempts import Operation
+from sheepdog.daemon.recovery.fetch import Finder
+from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import map_offset
+from sheepdog.testing.simulation import SimulationFailed
+from sheepdog.wire.header import Request
+from sheepdog.wire.opcodes import Op
+
+from .operations import run
+from .outages import POLICY_2_1
+from .reaching import reaching
+
+FIRST, OLD, NEW = b"f" * 512, b"o" * 512, b"n" * 512
+
+
+class OneObject:
+    """An object on three of four nodes. The guest writes through the fourth."""
+
+    async def make(self, simulation, policy=0):
+        await simulation.start(4)
+        await simulation.format(copies=3, shift=20, policy=policy)
+        self.simulation, self.guest, dog = simulation, simulation.client("guest"), simulation.client("dog")
+        vid = await dog.create_volume("disk", 1 << 20)
+        self.oid = data_oid(vid, 0)
+        await dog.create(self.oid)
+        await dog.write(inode_oid(vid), map_offset(0), vid.to_bytes(4, "little"))
+        self.holders = [simulation.nodes[number] for number in simulation.copies_of(self.oid, 3)]
+        (self.gateway,) = (node for node in simulation.nodes if node not in self.holders)
+        self.guest.gateway = self.gateway.number
+        await self.guest.write(self.oid, 0, FIRST)
+        return self
+
+    async def give_up_write(self, meanwhile=lambda: None):
+        """The guest sends a write, gets no answer, and closes its connection."""
+        with trio.move_on_after(0.05) as waiting:
+            await self.guest.attempt(Request(Op.WRITE_OBJ, oid=self.oid, body=OLD))
+        assert waiting.cancelled_caught
+        meanwhile()
+        self.guest.move(abruptly=True)
+        await trio.sleep(0.01)
+
+    async def check(self, content):
+        await self.simulation.settled()
+        await self.simulation.idle()
+        assert self.simulation.check_copies(self.oid, 3)[: len(content)] == content
+
+
+def test_write_of_a_client_that_has_gone():
+    """It waits for a dead primary to be replaced. Its gateway does not repeat it after the guest's newer write."""
+
+    async def scenario(simulation):
+        one = await OneObject().make(simulation)
+        await one.holders[0].kill()
+        with reaching(Operation, "finish", lambda change, *_: change.oid == one.oid and not change.wanted()):
+            await one.give_up_write()
+            one.guest.gateway = one.holders[1].number
+            await one.guest.write(one.oid, 0, NEW)
+            await one.check(NEW)
+
+    run(scenario)
+
+
+def test_client_that_went_unseen():
+    """A gateway that was cut off does not repeat what its client has since sent through another node."""
+
+    async def scenario(simulation):
+        one, network = await OneObject().make(simulation), simulation.network
+        others = [node.host for node in one.holders]
+        network.isolate(one.gateway.host, others)
+        simulation.cluster.partition(one.gateway.node.id)
+        await one.give_up_write(lambda: network.cut(one.guest.host, one.gateway.host))
+        await simulation.until(lambda: len(one.holders[0].sheep.state.members) == 3, "the others to go on")
+        one.guest.gateway = one.holders[0].number
+        await one.guest.write(one.oid, 0, NEW)
+
+        with reaching(ClientConnection, "is_there", returns=lambda there: not there):
+            network.heal(*others)  # the gateway still cannot learn that its client has gone
+            simulation.cluster.heal()
+            await simulation.settled()
+        simulation.heal()
+        await one.check(NEW)
+
+    run(scenario, setup="classic")
+
+
+def test_member_that_does_not_answer():
+    """Its disk hangs. The primary gives its request up, and the object does not stay unsettled."""
+
+    async def scenario(simulation):
+        one = await OneObject().make(simulation)
+        executor = one.holders[1]._executor
+        usual, executor._delay_s = executor._delay_s, (ANSWER_S + 5, ANSWER_S + 5)
+        simulation.network.timers.after(1, lambda: setattr(executor, "_delay_s", usual))
+
+        with reaching(PeerLink, "abort", lambda link: link.longest_wait_s(trio.current_time()) > ANSWER_S):
+            await one.guest.write(one.oid, 0, NEW)
+        await one.check(NEW)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: at once"])
+def test_lease_is_returned_after_its_writes(monkeypatch, planted):
+    """The network holds the lessee's write to one replica, while another guest writes through the primary."""
+
+    def at_once(lessee, oid, number, answer):
+        lessee.held.pop(oid, None)
+        answer(0)
+
+    async def scenario(simulation):
+        one, other = await OneObject().make(simulation), simulation.client("other")
+        other.gateway = one.holders[0].number
+        await other.write(one.oid, 0, FIRST)
+        with reaching(leases.Leases, "_grant") as granted:
+            while not granted:
+                await one.guest.write(one.oid, 0, FIRST)
+        await trio.sleep(0.1)
+
+        simulation.network.cut(one.gateway.host, one.holders[1].host)
+        with reaching(leases.Leases, "release"):
+            async with trio.open_nursery() as nursery:
+                for client, data in ((one.guest, OLD), (other, NEW)):
+                    nursery.start_soon(client.write, one.oid, 0, data)
+                    await trio.sleep(0.2)
+                simulation.heal()
+        await one.check(NEW)
+
+    if planted:
+        monkeypatch.setattr(leases.Leases, "release", at_once)
+    with pytest.raises(SimulationFailed, match="differs") if planted else nullcontext():
+        run(scenario)
+
+
+def test_holder_that_missed_a_change(monkeypatch):
+    """It is back before the object is rebuilt, with a shard that does not fit the others. The rebuild leaves it out."""
+    mend, returned = Mender._mend_strips, trio.Event()
+
+    async def mend_late(*arguments, **options):
+        await returned.wait()
+        return await mend(*arguments, **options)
+
+    async def scenario(simulation):
+        one = await OneObject().make(simulation, POLICY_2_1)
+        primary, victim, _ = one.holders
+        monkeypatch.setattr(Mender, "_mend_strips", mend_late)
+        simulation.network.isolate(victim.host, [node.host for node in simulation.nodes])
+        await one.give_up_write()
+        await victim.kill()
+        simulation.heal()
+        await simulation.until(lambda: len(primary.sheep.state.members) == 3, "the others to go on")
+        await trio.sleep(1)
+
+        with reaching(Finder, "_walk", returns=lambda found: found.parts.keys() == {0, 2}):
+            await victim.start()
+            await simulation.until(lambda: len(primary.sheep.state.members) == 4, "its return")
+            assert victim.sheep.recovery.stale.newest(ShardKey(one.oid, 1))
+            returned.set()
+            await simulation.settled()
+        assert await one.guest.read(one.oid, 0, 512) in (FIRST, OLD)
+
+    run(scenario, setup="classic")
