@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from . import syntax
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 CORE = CHECKOUT / "core" / "src" / "sheepdog"
 PYTHON_LINES_MAX = 700
@@ -31,9 +33,28 @@ def files(*suffixes):
                 yield Path(directory) / name
 
 
-@functools.cache
 def parse(path):
-    return ast.parse(path.read_text(encoding="utf-8"))
+    """Not cached: kept trees would slow down every later garbage collection. The rules look at the text first."""
+    return syntax.parse(path.read_text(encoding="utf-8"))
+
+
+def containing(paths, *words):
+    return [path for path in paths if any(map(path.read_text(encoding="utf-8").__contains__, words))]
+
+
+IMPORT = re.compile(r"\n *(?:from ([\w.]+) )?import (\([^)]*\)|.*)")
+
+
+@functools.cache
+def possible_imports(path):
+    """Every module that ``imports`` finds, and a few more, from the text alone."""
+    text = re.sub("#.*", "", "\n" + path.read_text(encoding="utf-8"))
+    return {
+        module
+        for source, names in IMPORT.findall(text)
+        for name in re.findall(r"[\w.]+", names)
+        for module in ((source, f"{source}.{name}") if source else (name,))
+    }
 
 
 @functools.cache
@@ -60,7 +81,7 @@ def imports(path, *, type_checking=True):
 
 
 def is_in(module, packages):
-    return any(module == package or module.startswith(f"{package}.") for package in packages)
+    return f"{module}.".startswith(tuple(f"{package}." for package in packages))
 
 
 def offenders(paths, forbidden, *, allowed=(), type_checking=False):
@@ -68,6 +89,7 @@ def offenders(paths, forbidden, *, allowed=(), type_checking=False):
     return [
         f"{path.relative_to(CHECKOUT)}:{line} {module}"
         for path in paths
+        if any(is_in(module, forbidden) and not is_in(module, allowed) for module in possible_imports(path))
         for line, module in imports(path, type_checking=type_checking)
         if is_in(module, forbidden) and not is_in(module, allowed)
     ]
@@ -141,6 +163,13 @@ def test_core_points_one_way(name, forbidden):
     assert offenders(room(name), [f"sheepdog.{other}" for other in forbidden]) == []
 
 
+def test_offending_imports_are_found():
+    """The look at the text hides nothing from the rules: it has each import of files with many forms of them."""
+    for path in [CORE / "api.py", CORE / "plugins.py", Path(__file__), *room("builtin")]:
+        assert {module for _, module in imports(path)} <= possible_imports(path), path
+    assert offenders([CORE / "plugins.py"], ["pluggy"], type_checking=True)
+
+
 def test_errors_stand_at_the_bottom():
     """``sheepdog.errors`` imports nothing of ours."""
     assert offenders([CORE / "errors.py"], ["sheepdog"]) == []
@@ -169,6 +198,7 @@ def test_core_is_tested_alone():
     directory = CHECKOUT / "core" / "tests" / "daemon"
     left_out = set(re.findall(r'"([\w/]*test_\w+\.py)"', (directory / "conftest.py").read_text(encoding="utf-8")))
 
+    @functools.cache
     def wanted(path):
         names = set()
         for node in parse(path).body:  # what stands deeper is met when it is asked for
@@ -213,7 +243,7 @@ def test_pure_rooms_do_no_io():
 def test_daemon_takes_time_and_chance_from_services():
     """The daemon asks its services for time and randomness, so that a simulation can own both."""
     found = []
-    for path in room("daemon"):
+    for path in containing(room("daemon"), "time.time(", "time.monotonic(", "time.sleep(", "random.rand"):
         if path.name in {"clock.py", "spawner.py", "session.py", "loop_watch.py"}:
             continue
         for node in ast.walk(parse(path)):
@@ -239,10 +269,12 @@ FORBIDDEN = {
 def test_forbidden_words():
     """No stub, no postponed piece, no machine's own path, no test that cannot fail."""
     found = []
+    # A search is many times faster if its pattern begins with letters.
+    quick = {what: re.compile(re.sub(r"^(\\b|\(\?<!.*?\))", "", pattern)) for what, pattern in FORBIDDEN.items()}
     for path in files(".py", ".md", ".toml", ".ini", ".cfg", ".sh", ".yml", ".txt"):
         text = path.read_text(encoding="utf-8")
-        present = {what: pattern for what, pattern in FORBIDDEN.items() if re.search(pattern, text)}
-        for number, line in enumerate(text.splitlines(), start=1):
+        present = {what: pattern for what, pattern in FORBIDDEN.items() if quick[what].search(text)}
+        for number, line in enumerate(text.splitlines() if present else (), start=1):
             for what, pattern in present.items():
                 if re.search(pattern, line):
                     found.append(f"{path.relative_to(CHECKOUT)}:{number}: {what}: {line.strip()[:80]}")
@@ -288,7 +320,8 @@ def test_modules_open_with_prose():
     silent = [
         str(path.relative_to(CHECKOUT))
         for path in files(".py")
-        if "src" in path.parts and not ast.get_docstring(parse(path)) and path.read_text(encoding="utf-8").strip()
+        if "src" in path.parts and (text := path.read_text(encoding="utf-8").strip()) and not re.match(r'"""\w', text)
+        if not ast.get_docstring(parse(path))
     ]
 
     assert silent == []
@@ -350,15 +383,15 @@ def test_the_walk_is_true():
     """Each method that docs/internals/data-path.md names is defined in a file that the page names."""
     daemon = CORE / "daemon"
     walk = (CHECKOUT / "docs" / "internals" / "data-path.md").read_text()
+    named = re.findall(r"`([A-Z]\w+\.\w+)`", walk)
     known = {
         f"{node.name}.{method.name}": path.relative_to(daemon).as_posix()
-        for path in room("daemon")
+        for path in containing(room("daemon"), *(f"class {name.partition('.')[0]}" for name in named))
         for node in parse(path).body
         if isinstance(node, ast.ClassDef)
         for method in node.body
         if isinstance(method, ast.FunctionDef)
     }
-    named = re.findall(r"`([A-Z]\w+\.\w+)`", walk)
     files_named = re.findall(r"`(\w+/\w+\.py)`", walk)
 
     assert len(named) > 10
@@ -423,9 +456,12 @@ def test_ci_script_is_a_shell_script():
 
 def test_tests_say_what_they_defend():
     """Every test has a docstring."""
+    doubtful = re.compile(r'def test_(?!\w+\([^()]*\)(?: -> None)?:\n +"""[^\s"])')
     silent = []
     for path in files(".py"):
         if not (path.name.startswith("test_") or path.parent.name == "kits"):
+            continue
+        if not doubtful.search(path.read_text(encoding="utf-8")):
             continue
         for name, node in definitions(parse(path)):
             short = name.rpartition(".")[2]
@@ -439,7 +475,7 @@ def test_placement_is_computed_in_one_place():
     """Only ``model`` asks a ring for an object. Other code would miss anchors and disk classes."""
     found = [
         f"{path.relative_to(CHECKOUT)}:{node.lineno}"
-        for path in files(".py")
+        for path in containing(files(".py"), ".holders(", ".holders_from(")
         if "src" in path.relative_to(CHECKOUT).parts and path.parent != CORE / "model"
         for node in ast.walk(parse(path))
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("holders", "holders_from")

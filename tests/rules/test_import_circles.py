@@ -5,8 +5,12 @@ hides a circle from the interpreter, not from the reader, so it counts like any 
 """
 
 import ast
+import re
+from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+
+from .syntax import parse, statements
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 ROOTS = sorted(path for pattern in ("*/src", "*/*/src") for path in CHECKOUT.glob(pattern) if path.parts[-2][0] != ".")
@@ -22,13 +26,24 @@ def modules(roots):
     return found
 
 
-def needed(name, path, known):
+def all_statements(source):
+    return statements(parse(source))
+
+
+def lines_like_imports(source):
+    """Every import, and the examples in docstrings too. It costs a tenth of a parse of the whole file."""
+    for line in re.findall(r"\n *((?:from [\w.]+ )?import (?:\([^)]*\)|.*))", re.sub("#.*", "", "\n" + source)):
+        with suppress(SyntaxError):
+            yield from ast.parse(line).body
+
+
+def needed(name, path, known, read):
     """The known modules that this one imports, wherever the import stands.
 
     That Python also runs the packages around an imported module does not count: a package may gather what is in it.
     """
     package = name.split(".") if path.name == "__init__.py" else name.split(".")[:-1]
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in read(path.read_text(encoding="utf-8")):
         if isinstance(node, ast.Import):
             wanted = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -40,10 +55,10 @@ def needed(name, path, known):
         yield from (module for module in wanted if module in known)
 
 
-def circles(roots):
+def circles(roots, read=all_statements):
     """One line for each circle, in the order of the imports; opening the first may open others."""
     known = modules(roots)
-    graph = {name: set(needed(name, path, known)) for name, path in known.items()}
+    graph = {name: set(needed(name, path, known, read)) for name, path in known.items()}
     found = []
     while True:
         try:
@@ -62,7 +77,7 @@ def test_no_circle_of_imports():
     """The modules of all distributions can be put in one order in which each needs only those before it."""
     assert ROOTS
 
-    found = circles(ROOTS)
+    found = circles(ROOTS, lines_like_imports) and circles(ROOTS)
 
     assert not found, "circles of imports:\n" + "\n".join(found)
 
@@ -77,6 +92,7 @@ def test_hidden_circles_are_found(tmp_path):
     (package / "shepherd.py").write_text("import flock.ewe\n")
 
     assert circles([tmp_path]) == ["flock.ewe -> flock.ram -> flock.shepherd -> flock.ewe"]
+    assert circles([tmp_path], lines_like_imports) == circles([tmp_path])
 
     (package / "shepherd.py").write_text("import flock_of_others.ewe\n")
     assert circles([tmp_path]) == []

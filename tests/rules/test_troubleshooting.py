@@ -1,10 +1,12 @@
 """docs/troubleshooting.md explains what the programs really say."""
 
-import ast
 import re
+from functools import cache
 from pathlib import Path
 
 from sheepdog.model.health import WRONG
+
+from .syntax import strings
 
 CHECKOUT = Path(__file__).parents[2]
 PAGE = (CHECKOUT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
@@ -17,15 +19,16 @@ def first_column(heading):
     return [span for cell in cells for span in re.findall("`(.*?)`", cell)]
 
 
-def string_literals():
-    """The string literals of the installed code, without docstrings. An f-string gives its constant parts."""
-    for pattern in ("core/src/**/*.py", "cli/src/**/*.py", "plugins/*/src/**/*.py"):
-        for path in CHECKOUT.glob(pattern):
-            nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
-            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-            for node in nodes:
-                if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
-                    yield node.value
+@cache
+def string_literals(source):
+    return "\n".join(node.value for node in strings(source)).replace("%s", "")  # an argument may be empty
+
+
+def is_printed(text, sources):
+    """Whether a string literal has the text. Only files with all its words are parsed, the likely ones first."""
+    words = sorted(re.findall(r"\w+", text), key=len, reverse=True)
+    likely = [source for source in sources if all(word in source for word in words)]
+    return any(text in string_literals(source) for source in sorted(likely, key=lambda source: text not in source))
 
 
 def test_every_health_finding_is_explained():
@@ -35,10 +38,13 @@ def test_every_health_finding_is_explained():
 
 def test_quoted_messages_exist():
     """A reworded message must be reworded on the page too, or an operator who searches for it finds nothing."""
-    source = "\n".join(string_literals()).replace("%s", "")  # an argument may be empty
+    patterns = ("core/src/**/*.py", "cli/src/**/*.py", "plugins/*/src/**/*.py")
+    sources = [path.read_text(encoding="utf-8") for pattern in patterns for path in CHECKOUT.glob(pattern)]
     messages = first_column("Message")
 
-    unknown = [text for text in messages if any(part.strip(" :;,.") not in source for part in text.split("…"))]
+    unknown = [
+        text for text in messages if not all(is_printed(part.strip(" :;,."), sources) for part in text.split("…"))
+    ]
 
     assert len(messages) > 40
     assert unknown == []

@@ -1,11 +1,12 @@
 """Help texts, log lines, messages, alerts and the web page use the field's terms and name the actor."""
 
-import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from .syntax import strings
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [ROOT / "core/src", ROOT / "cli/src", *sorted(ROOT.glob("plugins/*/src"))]
@@ -53,14 +54,7 @@ def product_files(*suffixes: str) -> list[Path]:
 
 def phrases(source: str) -> Iterator[tuple[int, str]]:
     """Line and text of each string of several words that is neither a docstring nor the message of an assert."""
-    nodes = list(ast.walk(ast.parse(source)))
-    internal = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    for node in nodes:
-        if isinstance(node, ast.Assert):
-            internal.update(ast.walk(node))
-    for node in nodes:
-        if not isinstance(node, ast.Constant) or not isinstance(node.value, str) or node in internal:
-            continue
+    for node in strings(source, asserts=False):
         if " " in node.value and not any(fixed in node.value for fixed in FIXED):
             yield node.lineno, node.value
 
