@@ -157,8 +157,9 @@ def scan(journal: Buffer) -> Iterator[PlacedEntry]:
     Goes on unit by unit over whatever is no entry: an entry that was cut short is skipped, not the ones behind it.
     """
     view = memoryview(journal)
+    firsts = bytes(view[: len(view) - len(view) % UNIT_BYTES : UNIT_BYTES])  # of each unit; most of a file is zeros
     at = 0
-    while at + UNIT_BYTES <= len(view):
+    while (at := firsts.find(_MAGIC_BYTES[0], at // UNIT_BYTES) * UNIT_BYTES) >= 0:
         if view[at : at + 4] == _MAGIC_BYTES:
             try:
                 entry = JournalEntry.unpack(view, at)

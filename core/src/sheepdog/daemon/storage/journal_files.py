@@ -340,7 +340,7 @@ def _contents(fd: int, size: int) -> mmap.mmap:
 
     :raises OSError: it cannot be read.
     """
-    made = mmap.mmap(-1, size)
+    made = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)  # reading a page of a shared map would allocate it
     for at in range(0, size, len(ZEROS)):
         piece = os.pread(fd, len(ZEROS), at)
         if piece != ZEROS[: len(piece)]:
