@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.kits.cluster import once_is_enough
 from sheepdog.testing.processes.services import (
     hold_ports,
     no_hang,  # noqa: F401  a fixture for all tests here
@@ -18,9 +17,23 @@ from sheepdog.testing.processes.services import (
 from sheepdog_cluster_raft.options import RaftOptions
 from sheepdog_cluster_raft.server import Server
 
+# Checks of the kit that wait for a session to expire. ./check keeps test_kill and test_early_return.
+SLOW = {"test_two_die", "test_return_after_death", "test_dead_cluster", "test_long_pause", "test_majority_lost"}
+# The event loop matters where a call is cancelled or fails, and where events cross from the server's thread.
+ON_TRIO = {
+    "test_one_order", "test_join_cancelled", "test_broadcast_cancelled", "test_events_survive_cancellation",
+    "test_body_raises", "test_session_after_leave", "test_nobody_there",
+}  # fmt: skip
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    once_is_enough(items, Path(__file__).parent)
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if item.path.name == "test_raft.py" and item.originalname in SLOW:
+        item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    kit = Path(__file__).with_name("test_raft.py")
+    items[:] = [item for item in items if item.path != kit or "[trio]" not in item.name or item.originalname in ON_TRIO]
 
 
 SECRET = "for tests"

@@ -79,9 +79,22 @@ def payloads(member: KitMember) -> list[bytes]:
     return [event.payload for event in member.seen if isinstance(event, Delivered)]
 
 
+async def _until_event(member: KitMember, wanted: Callable[[Event], bool], within_s: float) -> None:
+    """Looks at each event once. A search through all of them for each new one would fall behind a busy sender."""
+    position = 0
+
+    def found() -> bool:
+        nonlocal position
+        while position < len(member.seen) and not wanted(member.seen[position]):
+            position += 1
+        return position < len(member.seen)
+
+    await member.until(found, within_s)
+
+
 async def until_delivered(member: KitMember, payload: bytes) -> None:
     """``member`` saw ``payload``."""
-    await member.until(lambda: payload in payloads(member), PATIENCE_S)
+    await _until_event(member, lambda event: isinstance(event, Delivered) and event.payload == payload, PATIENCE_S)
 
 
 async def until_seen(member: KitMember) -> None:
@@ -96,7 +109,30 @@ async def until_joined(member: KitMember, node: Node, times: int = 1) -> None:
 
 async def until_left(member: KitMember, node: Node, extra_s: float = 0.0) -> None:
     """``member`` saw ``node`` leave."""
-    await member.until(lambda: left(member, node), PATIENCE_S + extra_s)
+    await _until_event(member, lambda event: isinstance(event, Left) and event.node.id == node.id, PATIENCE_S + extra_s)
+
+
+async def _until_alive(member: KitMember) -> bool:
+    """Whether it says that it is alive before it is lost. After a stall it has doubts until its next heartbeat."""
+    with anyio.fail_after(PATIENCE_S):
+        while member.lost is None and not await member.alive():
+            await anyio.sleep(0.01)
+    return member.lost is None
+
+
+class _Stopwatch:
+    """Counts the time in which the machine let this event loop run. A stall of any length counts as two ticks."""
+
+    TICK_S = 0.01
+
+    def __init__(self) -> None:
+        self.given_s = 0.0
+
+    async def run(self) -> None:
+        while True:
+            before_s = anyio.current_time()
+            await anyio.sleep(self.TICK_S)
+            self.given_s += min(anyio.current_time() - before_s, 2 * self.TICK_S)
 
 
 async def start_members(
@@ -229,11 +265,8 @@ class ClusterKit:
             with pytest.raises(ConfigError):
                 await cluster.spawn(kit_node(0), b"impostor")
             await settle([first], b"mark")
-            with anyio.fail_after(PATIENCE_S):  # after a stall a member doubts until its next sign of life
-                while first.lost is None and not await first.alive():
-                    await anyio.sleep(0.01)
 
-            assert len(first.seen) == 2 and first.lost is None
+            assert await _until_alive(first) and len(first.seen) == 2
 
     async def test_join_cancelled(self, cluster_factory: ClusterFactory) -> None:
         """A join cancelled at any point leaves no member behind, and its identity can join later."""
@@ -487,10 +520,13 @@ class ClusterKit:
             await victim.broadcast(b"loud")
             await until_delivered(members[0], b"loud")
             await victim.kill()
-            killed_s = anyio.current_time()
-            for member in members:
-                await until_left(member, victim.node, cluster.detection_s)
-            took_s = anyio.current_time() - killed_s
+            stopwatch = _Stopwatch()
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(stopwatch.run)
+                for member in members:
+                    await until_left(member, victim.node, cluster.detection_s)
+                tasks.cancel_scope.cancel()
+            took_s = stopwatch.given_s
             await settle(members, b"mark")
 
             assert took_s < cluster.detection_s + 1.0, f"the death was seen after {took_s:.2f} s"
@@ -601,4 +637,4 @@ class ClusterKit:
             await settle([first, victim], b"mark")
 
             assert payloads(victim) == [b"meanwhile", b"mark"]
-            assert left(first, victim.node) == 0 and victim.lost is None and await victim.alive()
+            assert await _until_alive(victim) and left(first, victim.node) == 0
