@@ -84,7 +84,14 @@ def saved_cluster(tmp_path: Path, cluster: str) -> Path:
     return target
 
 
-@pytest.mark.parametrize("row", [pytest.param(row, id=name_of(row)) for row in index()])
+def case(row: dict):
+    """The sessions that move whole volumes take most of the time."""
+    name = name_of(row)
+    large = name.startswith(("dog-cluster-snapshot-", "dog-vdi-backup-", "dog-vdi-restore-"))
+    return pytest.param(row, id=name, marks=pytest.mark.slow if large else ())
+
+
+@pytest.mark.parametrize("row", [case(row) for row in index()])
 def test_session(row: dict, tmp_path: Path) -> None:
     """Same requests, same output, same exit code."""
     name = name_of(row)

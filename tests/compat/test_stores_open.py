@@ -86,7 +86,13 @@ class Sheep:
         return int.from_bytes(bytes.fromhex(entry["xattrs_hex"]["user.md.size"]), "little")
 
 
-@pytest.fixture(scope="module", params=store_names() if find_vectors() else [None])
+ARCHIVES = [
+    pytest.param(name, marks=() if name == "four-nodes-stale-killed" else pytest.mark.slow)
+    for name in (store_names() if find_vectors() else [])
+]
+
+
+@pytest.fixture(scope="module", params=ARCHIVES or [None])
 def archive(request, tmp_path_factory) -> list[Sheep]:
     """All sheep of one archive, unpacked once for all tests."""
     vectors_path()  # skips without the recordings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from contextlib import asynccontextmanager
 
@@ -135,4 +136,10 @@ async def planes(count, make_store, make_transport, *, copies=None, durable=Fals
 
 
 def random_bytes(seed, length):
+    return _large(seed, length) if length >= 1 << 20 else random.Random(seed).randbytes(length)
+
+
+@functools.lru_cache(maxsize=12)
+def _large(seed, length):
+    """Many tests ask for the same few objects, and making one costs as much as a short test."""
     return random.Random(seed).randbytes(length)

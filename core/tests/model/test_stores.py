@@ -31,7 +31,7 @@ def without_reserved(record):
     return bytes(raw)
 
 
-@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("store", [STORES[0], *(pytest.param(store, marks=pytest.mark.slow) for store in STORES[1:])])
 def test_files(store):
     """Config, epoch and inode files are read and written back to the same bytes, and say what is known of the store."""
     facts = store_facts(store)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from functools import partial
+from functools import cache, partial
 
 import anyio
 
@@ -18,6 +18,14 @@ from sheepdog_frontend_http import sheepdog_frontend
 
 ALICE = HttpUser("alice", "ALICEKEY", "alice's secret")
 READER = HttpUser("reader", "READERKEY", "another secret", read_only=True)
+
+
+@cache
+def _sdk():
+    """One session for all clients, because each session reads the SDK's description of S3 again."""
+    import boto3
+
+    return boto3.session.Session()
 
 
 class Service:
@@ -85,10 +93,9 @@ class Service:
 
     def s3(self, user=ALICE, *, scheme="http", verify=None, **config):
         """A client of the SDK that looks for nothing anywhere."""
-        import boto3
         from botocore.config import Config
 
-        return boto3.session.Session().client(
+        return _sdk().client(
             "s3", endpoint_url=f"{scheme}://{self.addresses[0]}", verify=verify, region_name="us-east-1",
             aws_access_key_id=user.access_key, aws_secret_access_key=user.secret,
             config=Config(s3={"addressing_style": "path"}, retries={"max_attempts": 1}, **config),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 
 import anyio
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.anyio
 SIZES = (0, 1, 4096, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, BLOCK_BYTES, BLOCK_BYTES + 1, 5 * BLOCK_BYTES + 7)
 
 
+@functools.lru_cache(maxsize=4)
 def content(size, seed=0):
     return random.Random(seed).randbytes(size)
 
@@ -115,16 +117,17 @@ async def test_names_that_collide(sheep, whole, seed, monkeypatch):
     assert await sheep.counts() == (len(model), sum(map(len, model.values())))
 
 
-@pytest.mark.parametrize("seed", range(25))
-async def test_a_sheep_that_dies_anywhere(sheep, whole, seed):
+@pytest.mark.parametrize(
+    "left",  # all changes together take about 250 steps
+    [pytest.param(left, marks=() if left % 30 == 5 else pytest.mark.slow) for left in range(5, 250, 10)],
+)
+async def test_a_sheep_that_dies_anywhere(sheep, whole, left):
     """Killed before any step of any change, a sheep leaves each object as one of its whole versions, nothing is lost,
     and the numbers are right, as another sheep finds them."""
-    rng = random.Random(seed)
     small, large = content(100, 1), content(2 * BLOCK_BYTES + 5, 2)
     await sheep.put(b"small", small)
     await sheep.put(b"large", large)
-    victim = sheep.another(seed + 10)
-    left = rng.randrange(250)  # about as many as all steps together
+    victim = sheep.another(left + 10)
 
     async def count_down(method, block):
         nonlocal left

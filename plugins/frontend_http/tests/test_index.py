@@ -42,6 +42,7 @@ def records(sheep):
     return {block[:64].rstrip(b"\0"): slot for slot, block in blocks.items() if block.startswith(PRIVATE)}
 
 
+@pytest.mark.slow
 async def test_a_page_costs_the_same_at_any_size(sheep):
     """A cold sheep, and one that has missed more changes than the log holds, read a bounded number of blocks."""
     rng = random.Random(1)

@@ -89,9 +89,16 @@ async def read_and_free(world, arm):
         nursery.start_soon(interfere)
 
 
-@pytest.mark.parametrize("fault", ["die", "fail", "fail late", 9.0, slow(70.0)])
+QUICK = [(overwrite, "fail"), (overwrite, "fail late"), (small_changes, "die"), (complete_and_abort, 9.0)]
+
+
 @pytest.mark.parametrize(
-    "story", [overwrite, small_changes, complete_and_abort, *map(slow, [forced_deletion, read_and_free])]
+    ("story", "fault"),
+    [
+        pytest.param(story, fault, marks=() if (story, fault) in QUICK else pytest.mark.slow)
+        for story in (overwrite, small_changes, complete_and_abort, forced_deletion, read_and_free)
+        for fault in ("die", "fail", "fail late", 9.0, 70.0)
+    ],
 )
 def test_a_fault_at_every_call(monkeypatch, story, fault):
     """One sheep dies, fails or stalls past its timers at each of its storage calls in turn."""
@@ -260,7 +267,7 @@ def play(monkeypatch, seed):
     run(seed, scenario, sheep=3)
 
 
-@pytest.mark.parametrize("seed", [*range(10), *map(slow, range(10, 30))])
+@pytest.mark.parametrize("seed", [*range(4), *map(slow, range(4, 30))])
 def test_random_requests(monkeypatch, seed):
     """Uploads, multipart uploads, copies, deletions, readers and listings through three sheep at once."""
     play(monkeypatch, seed)

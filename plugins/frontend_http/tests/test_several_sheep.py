@@ -45,7 +45,7 @@ async def test_each_reader_sees_one_whole_version(sheep, whole, seed):
                 least = settled[name]
                 data = await gateway.get(name)
                 if data:
-                    assert len(set(data)) == 1, "bytes of several versions"
+                    assert data.count(data[0]) == len(data), "bytes of several versions"
                     seen = [number for number in range(1, issued[name] + 1) if number % 251 == data[0]]
                     assert seen and sizes[name, seen[-1]] == len(data)
                     assert seen[-1] >= least, "an old version"

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from zlib import crc32
 
 import trio
-import trio.testing
 
 from sheepdog.api import ClusterUnavailable, Services, SheepdogError
 from sheepdog.testing.fakes.hypervolumes import MemoryHypervolume, MemoryHypervolumes
 from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.testing.simulation import SimulatedClock
+from sheepdog.testing.simulation.virtual_time import VirtualClock
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.http import ClientGone
 from sheepdog_frontend_http.keeper import SILENCE_S, Keeper
@@ -66,7 +66,7 @@ def run(seed, scenario, sheep=2):
 
     gc.disable()  # a collection would close abandoned generators in tasks of their own, which changes the order
     try:
-        return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+        return trio.run(main, clock=VirtualClock())
     except Exception as error:
         error.add_note(f"seed {seed}")
         raise

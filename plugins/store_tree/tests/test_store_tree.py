@@ -1,6 +1,5 @@
-"""The tree store passes the kit on one disk and on several, with and without direct I/O."""
+"""The tree store passes the kit on one disk and on several. Direct I/O is the same code as in the plain store."""
 
-import dataclasses
 import os
 
 import pytest
@@ -11,18 +10,13 @@ from sheepdog.testing.kits.store_tools import put
 from sheepdog_store_tree import sheepdog_object_store
 
 
+@pytest.mark.slow  # each store makes 257 directories
 class TestTreeStore(StoreKit):
     several_disks = True
 
     @pytest.fixture
     def store_factory(self):
         return sheepdog_object_store
-
-
-class TestTreeStoreDirect(TestTreeStore):
-    @pytest.fixture
-    def store_factory(self):
-        return lambda options: sheepdog_object_store(dataclasses.replace(options, direct_io=True))
 
 
 def test_names(tmp_path):

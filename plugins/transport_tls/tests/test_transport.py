@@ -14,8 +14,14 @@ from .conftest import CLIENT, NODE, Certificates
 
 
 class TestKit(TransportKit):
+    """On the loop of a real sheep. The tests of core run the kit on TLS channels with each loop."""
+
     large_bytes = 1024 * 1024
     flood_bytes_max = 32 * 1024 * 1024
+
+    @pytest.fixture
+    def anyio_backend(self):
+        return "asyncio", {"use_uvloop": True}
 
     @pytest.fixture
     async def transport(self, anyio_backend, certificates):

@@ -15,14 +15,6 @@ SHEEP = 5
 STEPS = 25
 
 
-@pytest.fixture
-def anyio_backend():
-    """Only where time is virtual: half a minute of faults takes a moment."""
-    import trio.testing
-
-    return ("trio", {"clock": trio.testing.MockClock(autojump_threshold=0)})
-
-
 class Client:
     """Creates, snapshots and deletes volumes through any sheep, and keeps in mind what was acknowledged."""
 
@@ -148,7 +140,10 @@ async def check(seed):
             assert (await everybody[1].new_vdi(b"afterwards"))[0] == 0
 
 
-@pytest.mark.parametrize("seed", [0, 1, 7, 37, 45, 51])  # from 7 on: seeds that found something
+@pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1, 37, 45, 51))])
 async def test_faults_from_a_seed(seed):
-    """Whatever happens to sheep and sessions: afterwards all agree and keep every acknowledged volume."""
+    """Whatever happens to sheep and sessions: afterwards all agree and keep every acknowledged volume.
+
+    The seeds from 7 on have found bugs.
+    """
     await check(seed)

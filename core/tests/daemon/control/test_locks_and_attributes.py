@@ -16,7 +16,7 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import CheckpointRequest, CoherenceRequest, VdiRequest, VdiResponse
 from sheepdog.wire.results import Result
 
-from .world import AUTO, machines, virtual_time
+from .world import AUTO, machines
 
 pytestmark = pytest.mark.anyio
 LOCKS = AUTO | ClusterFlag.USE_LOCK
@@ -115,7 +115,6 @@ async def test_shared_lock():
 
 
 @pytest.mark.parametrize("seed", range(2))
-@virtual_time
 async def test_a_map_write_waits_until_the_others_are_invalidated(seed):
     """So does a second write that comes when only this sheep has applied the first one's announcement."""
     async with machines(seed=seed, delay_s_max=0.2) as world:
@@ -226,7 +225,6 @@ async def test_everybody_loses_the_session():
         assert owners == {b"test": sheep[0].node.id, b"other": sheep[2].node.id}
 
 
-@virtual_time
 async def test_closed_without_a_session():
     """A volume that is closed while its sheep is no member is not locked again when the sheep is back; nor does closing
     release what somebody else has locked by then."""

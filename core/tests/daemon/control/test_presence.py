@@ -10,7 +10,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_state import LockState, VdiState
 from sheepdog.wire.results import Result
 
-from .world import machines, virtual_time
+from .world import machines
 
 pytestmark = pytest.mark.anyio
 
@@ -147,7 +147,6 @@ async def test_after_a_restart():
         assert await sheep[1].new_vdi(b"vm") == (0, vid + 2)
 
 
-@virtual_time
 async def test_interrupted_snapshot():
     """What a sheep wrote down while somebody made a snapshot does not make the volume one if that was taken back."""
     async with machines() as world:
@@ -171,7 +170,6 @@ async def test_interrupted_snapshot():
         assert not sheep[0].state.vdis.readonly(vid)
 
 
-@virtual_time
 async def test_deleted_volumes_after_a_restart():
     """The number of a deleted volume stays taken though its inode is not there: what stands behind it is found."""
     async with machines() as world:
@@ -187,7 +185,6 @@ async def test_deleted_volumes_after_a_restart():
         assert await sheep[0].find(b"vm") == (0, first + 1)
 
 
-@virtual_time
 async def test_joiner_tells():
     """A sheep that comes to a cluster in which nobody has heard of a volume tells the others."""
     async with machines() as world:
@@ -203,7 +200,6 @@ async def test_joiner_tells():
         assert (await sheep[0].new_vdi(b"vm"))[0] == Result.VDI_EXIST
 
 
-@virtual_time
 async def test_another_cluster():
     """After a format nothing of the former cluster is known."""
     async with machines() as world:

@@ -631,13 +631,10 @@ class World:
         members = len(sheep) if members is None else members
 
         def same():
+            if any(one.state.status is not status or len(one.state.ring.nodes) != members for one in sheep):
+                return False  # most looks end here, before the costly views
             views = [one.view for one in sheep]
-            return (
-                all(view == views[0] for view in views)
-                and views[0][0] is status
-                and len(views[0][6]) == members
-                and (epoch is None or views[0][1] == epoch)
-            )
+            return all(view == views[0] for view in views) and (epoch is None or views[0][1] == epoch)
 
         try:
             await self.until(same, "agreement")

@@ -15,6 +15,7 @@ from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid, inode_oid
@@ -211,14 +212,20 @@ async def test_another_holder_has_it(make_store, served):
             assert far.stats.gateway.active == 0
 
 
-async def test_flood(make_store, served):
+@pytest.mark.parametrize(("limit", "value"), [("INFLIGHT_MAX", 256), ("INFLIGHT_BYTES_MAX", 256 * BLOCK)])
+async def test_flood(make_store, served, monkeypatch, limit, value):
     """A client that asks for more than it takes is not read from; afterwards it gets everything."""
+    monkeypatch.setattr(f"sheepdog.daemon.requests.connection.{limit}", value)
+    throttle, paused = ClientConnection._throttle, []
+    monkeypatch.setattr(ClientConnection, "_throttle", lambda self: (throttle(self), paused.append(self._paused)))
     async with planes(3, make_store, sheepdog_transport, copies=1) as sheep:
         await begin(sheep, copies=1)
         far = next(plane for plane in sheep if not plane.placer.placement(OID).local)
-        answers = await ask(far, [(OID, number % 64 * 65536, 65536) for number in range(6000)])
+        answers = await ask(far, [(OID, number % 64 * BLOCK, BLOCK) for number in range(2000)])
 
-        assert all(body == CONTENT[number % 64 * 65536 :][:65536] for number, (_, body) in enumerate(answers))
+        starts = (number % 64 * BLOCK for number in range(2000))
+        assert [body for _, body in answers] == [CONTENT[start : start + BLOCK] for start in starts]
+        assert any(paused)
         assert far.stats.gateway.active == 0
 
 

@@ -218,7 +218,11 @@ async def interrupt(made, oid, content, policy, unit, reached):
     ("policy", "reached"),
     [
         *((TWO_ONE, reached) for count in range(3) for reached in combinations((1, 2), count)),
-        *((FOUR_TWO, reached) for reached in ((1,), (4,), (1, 4), (4, 5), (1, 4, 5), (1, 2, 3, 4), (1, 2, 3, 4, 5))),
+        *((FOUR_TWO, reached) for reached in ((1, 4, 5), (1, 2, 3, 4, 5))),
+        *(
+            pytest.param(FOUR_TWO, reached, marks=pytest.mark.slow)
+            for reached in ((1,), (4,), (1, 4), (4, 5), (1, 2, 3, 4))
+        ),
     ],
 )
 async def test_partial_write_that_dies_half_way(policy, reached, unit):

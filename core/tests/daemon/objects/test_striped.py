@@ -214,7 +214,9 @@ async def interrupted(made, oid, reached, survivors, offset=300, length=1200, si
 
 
 CASES = [
-    (reached, spare) for reached in ((1,), (4,), (1, 2), (4, 5), (1, 2, 3), (2, 4, 5), (1, 2, 3, 4)) for spare in (0, 1)
+    pytest.param(reached, spare, marks=() if spare == number % 2 else pytest.mark.slow)
+    for number, reached in enumerate([(1,), (4,), (1, 2), (4, 5), (1, 2, 3), (2, 4, 5), (1, 2, 3, 4)])
+    for spare in (0, 1)
 ]
 
 

@@ -27,6 +27,7 @@ from sheepdog.testing.kits.transport import until
 from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.results import Result
 
+from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, world
 
 pytestmark = pytest.mark.timeout(60)
@@ -228,7 +229,7 @@ async def scene(tmp_path):
 
 
 def content_of(seed):
-    return random.Random(seed).randbytes(OBJECT)
+    return random_bytes(seed, OBJECT)
 
 
 @pytest.mark.anyio
@@ -257,8 +258,10 @@ async def test_last_pass_lies_in_the_future(scene):
     notes.state.started = notes.state.finished = now + 1e8
     scrubber = replace(scene.scrubbers[0], _config=ScrubConfig(86400), _notes=notes)
 
-    with anyio.move_on_after(0.05):
-        await scrubber.run()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(scrubber.run)
+        await until(lambda: scrubber.status()["next"] > now, "a time for the next pass")
+        tasks.cancel_scope.cancel()
 
     assert now < scrubber.status()["next"] < now + 2 * 86400
 

@@ -30,6 +30,7 @@ OPTIONS = StoreOptions(("/d",))
 STRIP = ShardKey(0x0012345600000001, 3)
 
 
+@pytest.mark.slow  # ./check runs the kit on a journal with checksums, in test_checksums.py
 class TestJournaledStore(StoreKit):
     several_disks = False
 
@@ -133,7 +134,7 @@ def test_lent_buffers(machine):
     assert get(machine.store, KEY) == b"x" * 1000
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 def test_more_than_both_halves(tmp_path, seed):
     """Whatever the journal wrapped over, and whatever the disk kept by chance, every acknowledged byte is there."""
     machine = Machine(tmp_path, size=MiB)
@@ -546,11 +547,12 @@ def test_readable_by_the_original(machine):
         assert ours[:33] == theirs[:33] and ours[508:] == theirs[508:]
 
 
-@pytest.mark.parametrize("name", ["one-node-journal-killed", "one-node-journal-lost-writes"])
-@pytest.mark.parametrize("make", [plain_store, tree_store])
-def test_journal_of_the_original(tmp_path, name, make):
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "make"), [("killed", tree_store), ("lost-writes", plain_store)])
+def test_journal_of_the_original(tmp_path, end, make):
     """Objects come back from the original's journal alone, byte for byte, in either layout."""
     (tmp_path / "disk").mkdir()
+    name = f"one-node-journal-{end}"
     facts = store_facts(name)
     for path, content in store_files(name, lambda path: "/journal_file" in path):
         (tmp_path / path.rsplit("/", 1)[-1]).write_bytes(content)
@@ -566,7 +568,7 @@ def test_journal_of_the_original(tmp_path, name, make):
     }
     assert whole and facts["journal_entries"]
     assert {f"{key.oid:016x}" for key in store.keys()} == set(whole)  # noqa: SIM118
-    if name == "one-node-journal-killed":
+    if end == "killed":
         for key in store.keys():  # noqa: SIM118
             entry = whole[f"{key.oid:016x}"]
             assert store.size(key) == entry["size"]

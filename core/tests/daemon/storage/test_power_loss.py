@@ -164,9 +164,18 @@ async def power_goes(tmp_path, ports, seed, policy, *, images=2, writers=None, *
     return outcome.wrong
 
 
-@pytest.mark.parametrize("kind", ["plain", pytest.param("tree", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("journal", [False, True], ids=["direct", "journal"])
-@pytest.mark.parametrize("policy", [COPIES, TWO_ONE, FOUR_TWO], ids=["copies", "2:1", "4:2"])
+@pytest.mark.parametrize(
+    ("policy", "journal", "kind"),
+    [
+        pytest.param(
+            policy, way == "journal", kind, id=f"{name}-{way}-{kind}",
+            marks=() if f"{name}-{way}-{kind}" in ("copies-journal-plain", "2:1-direct-plain") else pytest.mark.slow,
+        )
+        for name, policy in {"copies": COPIES, "2:1": TWO_ONE, "4:2": FOUR_TWO}.items()
+        for way in ("direct", "journal")
+        for kind in ("plain", "tree")
+    ],
+)  # fmt: skip
 async def test_nothing_acknowledged_is_lost(tmp_path, ports, kind, journal, policy):
     """Writes, creates and removals that were acknowledged before the power went are as they were acknowledged.
 

@@ -124,12 +124,21 @@ class Work:
             self.count += 1
 
 
-@pytest.mark.parametrize("policy", [0, 0x11], ids=["copies", "strips"])
-@pytest.mark.parametrize("journal", ["", "log", "journal"], ids=["flushes", "log", "journal"])
+STORES = {"plain": (plain, False), "tree": (tree, False), "tree direct": (tree, True)}
+
+
 @pytest.mark.parametrize(
-    ("make_store", "direct"),
-    [(plain, False), *(pytest.param(tree, direct, marks=pytest.mark.slow) for direct in (False, True))],
-)
+    ("make_store", "direct", "journal", "policy"),
+    [
+        pytest.param(
+            *STORES[store], journal, policy, id=f"{store}-{way}-{name}",
+            marks=() if (store, way, name) == ("plain", "log", "copies") else pytest.mark.slow,
+        )
+        for store in STORES
+        for way, journal in {"flushes": "", "log": "log", "journal": "journal"}.items()
+        for name, policy in {"copies": 0, "strips": 0x11}.items()
+    ],
+)  # fmt: skip
 async def test_nothing_acknowledged_is_lost(tmp_path, monkeypatch, make_store, direct, journal, policy):
     """Creates, writes and removals that were acknowledged are there after a power loss, at every holder, and nothing
     that the loss left, old or new, is taken for corrupt."""
