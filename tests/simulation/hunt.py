@@ -11,9 +11,10 @@ import itertools
 import select
 import subprocess
 import sys
+import textwrap
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from .product.plan import SEEDS_PER_CLUSTER, Plan
@@ -77,29 +78,34 @@ def outcomes(options, deadline_s):
                 yield runner.outcome()
 
 
+def show(outcome, options):
+    if options.log:
+        print(*outcome.lines, sep="\n")
+    costs = f"{outcome.virtual_s:.0f} virtual s, {outcome.cpu_s:.1f} s of CPU, trace {outcome.digest}"
+    print(f"seed {outcome.plan.seed}: {'FAILED' if outcome.failure else 'passed'} ({costs})", flush=True)
+    if outcome.failure:
+        print(textwrap.indent(outcome.report(), "    "), flush=True)
+        if options.keep:
+            options.keep.mkdir(parents=True, exist_ok=True)
+            (options.keep / f"{outcome.plan.seed}.log").write_text("\n".join([*outcome.lines, outcome.report()]))
+
+
 def main(words):
     options, began_s = parse(words), time.monotonic()
     deadline_s = float("inf") if options.minutes is None else began_s + 60 * options.minutes
     count, failed, seen = 0, [], Counter()
-    for outcome in outcomes(options, deadline_s):
-        count += 1
-        seen.update({*(f"shape {feature}" for feature in outcome.plan.features), *outcome.marks})
-        if options.log:
-            print(*outcome.lines, sep="\n")
-        costs = f"{outcome.virtual_s:.0f} virtual s, {outcome.cpu_s:.1f} s of CPU, trace {outcome.digest}"
-        print(f"seed {outcome.plan.seed}: {'FAILED' if outcome.failure else 'passed'} ({costs})", flush=True)
-        if outcome.failure:
-            failed.append(outcome.plan.seed)
-            if options.keep:
-                options.keep.mkdir(parents=True, exist_ok=True)
-                (options.keep / f"{outcome.plan.seed}.log").write_text("\n".join([*outcome.lines, outcome.report()]))
-            print("    " + outcome.report().replace("\n", "\n    "), flush=True)
+    with suppress(KeyboardInterrupt):
+        for outcome in outcomes(options, deadline_s):
+            show(outcome, options)
+            count += 1
+            failed += [outcome.plan.seed] * bool(outcome.failure)
+            seen.update({*(f"shape {feature}" for feature in outcome.plan.features), *outcome.marks})
     print("Seeds with each shape, fault, command and mark:")
     for name in sorted(seen, key=lambda name: (not name.startswith(("shape", "fault", "command")), name)):
         print(f"{seen[name]:6} {name}")
     rate = 60 * count / (time.monotonic() - began_s)
     print(f"{count} seeds, {rate:.1f} a minute; {len(failed)} failed", *failed)
-    return 1 if failed else 0
+    return 1 if failed or not count else 0
 
 
 if __name__ == "__main__":

@@ -67,6 +67,7 @@ class Operator:
                 errors.append(error)
 
         self.world.note(what)
+        self.world.command_began.wake_all()
         (result,) = self.world.until(once, lambda: f"the command {what}: {errors[-1]!r}", pause_s=1.0)
         self.world.log(f"== done: {what}")
         return result
@@ -74,6 +75,7 @@ class Operator:
     def offer(self, what, method, *arguments, **options):
         """Returns whether the cluster has certainly accepted the command."""
         self.world.note(what)
+        self.world.command_began.wake_all()
         try:
             self.call(method, *arguments, **options)
         except SheepdogError as error:

@@ -49,12 +49,15 @@ class Faults:
                 action()
                 waiters.wake_all()
 
-        self.world.burst()
-        if self.random.random() < 0.7:
-            host.set_trap(self.random.randint(1, self.random.choice((10, 40, 150))), once)
-            waiters.wait_for(lambda: done, 2.0)
+        if self.random.random() < 0.8:
+            host.set_trap(self.random.randint(1, self.random.choice((10, 40, 120))), once)
+            for _ in range(40):
+                self.world.burst(4)
+                if waiters.wait_for(lambda: done, 0.03):
+                    break
         else:
-            sleep(self.random.uniform(0, 0.03))
+            self.world.burst(4)
+            sleep(self.random.uniform(0, 0.01))
         once()
 
     # ---- processes and power

@@ -66,6 +66,7 @@ class Node(Supervisor):
         self.host.world.status_changed.wake_all()
         if text.startswith("serving"):
             self.failures = 0
+            self.host.world.burst(3)  # a new epoch has begun
 
     def kill(self, *, restart=True):
         if self.process is not None:

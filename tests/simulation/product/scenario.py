@@ -57,7 +57,10 @@ class Scenario:
         world.reckless, window_s = chance.random() < 0.3, chance.choice(WINDOW_S)
 
         def fault(own):
-            sleep(own.uniform(0, window_s))
+            if own.random() < 0.5:
+                world.command_began.wait(window_s)
+            else:
+                sleep(own.uniform(0, window_s))
             Faults(world, own).inject()
             if own.random() < FOLLOW_UP:
                 for _ in range(own.randint(1, 2 * len(world.hosts))):

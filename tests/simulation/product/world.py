@@ -17,6 +17,7 @@ class World:
         self.voters = 1
         self.exposed, self.damaged = set(), set()  # names of hosts, see ``limits``
         self.leaving = set()  # the hosts that the operator is removing
+        self.command_began = Waiters()
         self.status_changed = Waiters()  # of any node
         self.choices = {}  # of ``limits``, between faults that are not combined
         self.reckless = False  # this round may expose more hosts than the redundancy tolerates

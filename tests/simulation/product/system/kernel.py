@@ -195,11 +195,11 @@ class Host:
         return START_TIME + self.clock_error_s + kernel.now
 
     def set_trap(self, steps, action):
-        """Calls the action just before that many more changes of files, or with None not at all."""
+        """Calls the action just before that many more changes of files or sends, or with None not at all."""
         self._trap = None if action is None else [steps, action]
 
     def step(self):
-        """The running thread is about to change a file. It does not return if the trap kills its process."""
+        """The running thread is about to change a file or send. It does not return if the trap kills its process."""
         if (trap := self._trap) is not None:
             trap[0] -= 1
             if trap[0] <= 0:

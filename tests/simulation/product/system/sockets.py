@@ -119,6 +119,8 @@ class Socket:
 
     def send(self, data, flags=0):
         endpoint = self.endpoint
+        if self._timeout_s == 0 and self.family != socket.AF_UNIX:  # the guests block, and survive their host
+            endpoint.host.step()
         if endpoint.broken or endpoint.peer is None or self._number < 0:
             self._wait_for(select.POLLOUT)
             self._raise_error()
