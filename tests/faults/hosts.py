@@ -14,7 +14,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from sheepdog.client.connection import Connection, open_socket
+from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient
+from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.network import Network, why_not
 from sheepdog.testing.processes.services import missing_service
@@ -47,6 +50,12 @@ def wait_for(true: Callable[[], bool], what: str) -> None:
         assert now() - start < WAIT_S, f"waited {WAIT_S:.0f} s for {what}"
         time.sleep(min(PAUSE_MAX_S, (now() - start) / 3))
     say(f"waited {now() - start:.1f} s for {what}")
+
+
+def _connect(address: str) -> socket.socket:
+    connected = open_socket(address)
+    connected.settimeout(30)
+    return connected
 
 
 class Hosts:
@@ -161,8 +170,19 @@ class Hosts:
     def healthy(self, members: int = 0, *, asked: int = 0) -> bool:
         """Whether the cluster has so many members, by default all hosts, and ``dog cluster health`` finds nothing."""
         assert self.runs(asked), f"the sheep of host {asked} does not run; see {self.logs(asked)}"
+        if self._reports_trouble(asked):
+            return False
         done = self.run(asked, "dog", "cluster", "health", "--json", timeout_s=30)
         return done.returncode == 0 and len(json.loads(done.stdout)["nodes"]) == (members or len(self.all))
+
+    def _reports_trouble(self, host: int) -> bool:
+        """Whether the sheep does not listen or reports a problem. Asking it is much cheaper than starting dog."""
+        address = f"{self.network.host(host)}:{DATA_PORT}"
+        try:
+            with self.network.beside(host), Connection(address, connect=_connect) as connection:
+                return not self.programs and Client(connection.request).health().state != "healthy"
+        except (SheepdogError, OSError) as error:
+            return isinstance(error, TransportError)
 
     def wait_healthy(self, members: int = 0, *, asked: int = 0) -> None:
         wait_for(lambda: self.healthy(members, asked=asked), "a healthy cluster")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from .hosts import Hosts, empty_hosts, wait_for
-from .upgrades import guests, install_release, restart_with
+from .upgrades import guests, install_release, restart_with, upgrade
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -38,6 +38,14 @@ def refusal(hosts: Hosts, *words: str) -> str:
     done = hosts.run(0, "dog", *words)
     assert done.returncode, done
     return done.stderr
+
+
+def test_shortest_upgrade_from_1_1_0(hosts: Hosts) -> None:
+    """No guest sees an error while the hosts restart with the new release, and the cluster becomes thin."""
+    with guests(hosts, {1: "coded", 2: "clone"}):
+        upgrade(hosts, hosts.all)
+        hosts.must(0, "dog", "cluster", "thin", "convert", "-f")
+    hosts.must(0, "dog", "cluster", "check", "--dry-run")
 
 
 def test_upgrade_from_1_1_0(hosts: Hosts, released: Path) -> None:
