@@ -101,6 +101,7 @@ def server(place):
     raise AssertionError(f"nobody serves {place}")
 
 
+@pytest.mark.slow
 def test_the_page(cluster, places, tmp_path):
     """The commands of docs/mount.md do what it says."""
     (script,) = re.findall(r"```sh\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)
@@ -203,6 +204,7 @@ def test_its_sheep_dies(cluster, mount):
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
+@pytest.mark.slow
 def test_nobody_answers(cluster, mount):
     """Requests fail with a clear number when they have waited long enough, and the directory can be unmounted."""
     cluster.wait_recovered()
@@ -228,6 +230,7 @@ def test_nobody_answers(cluster, mount):
 
 
 @pytest.mark.new_interpreters  # finds a process by its command line
+@pytest.mark.slow
 def test_the_process_dies(cluster, mount):
     """What a killed mount leaves is cleared away by the next one, and by dog umount."""
     place = mount()
@@ -251,6 +254,7 @@ def test_the_process_dies(cluster, mount):
     assert (refused.returncode, b"Nothing is mounted" in refused.stderr) == (1, True)
 
 
+@pytest.mark.slow
 def test_fstab(cluster, places):
     """mount(8) starts the program that a line of /etc/fstab names, with the options there."""
     place = places / "fstab"
@@ -263,6 +267,7 @@ def test_fstab(cluster, places):
         run("umount", str(place))
 
 
+@pytest.mark.slow
 def test_an_ordinary_user(cluster, places):
     """Mounts on his own directory, and what he sees is his."""
     if shutil.which("unshare") is None or shutil.which("setpriv") is None:

@@ -143,7 +143,7 @@ def test_swiftclient(service, files):
     """OpenStack's client: authentication, upload, listing, ranges, download, deletion; S3 sees the same objects."""
     import swiftclient
 
-    url = f"http://{service.hosts[0]}/auth/v1.0"
+    url, s3 = f"http://{service.hosts[0]}/auth/v1.0", service.s3(1)
     with closing(swiftclient.Connection(url, "alice", service.secret, retries=0)) as swift:
         swift.put_container("swift-box")
         for name, data in tree(files).items():
@@ -155,7 +155,7 @@ def test_swiftclient(service, files):
         for name, data in tree(files).items():
             headers, got = swift.get_object("swift-box", name)
             assert (got, headers["content-type"]) == (data, "application/x-test")
-            assert service.s3(1).get_object(Bucket="swift-box", Key=name)["Body"].read() == data
+            assert s3.get_object(Bucket="swift-box", Key=name)["Body"].read() == data
         _, part = swift.get_object("swift-box", "large.bin", headers={"Range": "bytes=100-199"})
         assert part == tree(files)["large.bin"][100:200]
         with pytest.raises(swiftclient.ClientException, match="409"):
@@ -166,6 +166,7 @@ def test_swiftclient(service, files):
         assert int(swift.head_account()["x-account-object-count"]) == 0
 
 
+@pytest.mark.slow
 def test_rclone(service, home, files, tmp_path):
     """A tree is synchronized there and back, compared, changed, synchronized again and purged."""
     directory, environment = home
@@ -193,6 +194,7 @@ def test_rclone(service, home, files, tmp_path):
     assert "rclone-box" not in rclone("lsd", "sheep:")
 
 
+@pytest.mark.slow
 def test_s3cmd(service, home, files, tmp_path):
     """Put, in parts and whole, list, information, get, move and remove."""
     directory, environment = home
@@ -328,6 +330,7 @@ def test_thousands_of_keys():
         cluster.dog("cluster", "check", timeout_s=280)
 
 
+@pytest.mark.slow
 def test_the_manual(service, home):
     """What docs/http.md tells people to type does what it says."""
     _, environment = home

@@ -29,16 +29,16 @@ def test_clients_that_try_again_go_on():
         clients[0].create_bucket(Bucket="box")
         acknowledged = {}
         errors = []
+        steps = [0, 0, 0]  # that each client has begun
         stop = threading.Event()
 
         def work(number):
             rng = random.Random(number)
             gateway = number
-            step = 0
             while not stop.is_set():
-                step += 1
+                steps[number] += 1
                 key, size = f"{number}-{rng.randrange(4)}", rng.choice((10, 100_000, 9 * MiB))
-                data = bytes([step % 251]) * size
+                data = bytes([steps[number] % 251]) * size
                 began = time.monotonic()
                 while True:
                     try:
@@ -54,19 +54,31 @@ def test_clients_that_try_again_go_on():
                             errors.append(f"{key}: {error}")
                             return
 
+        def progress():
+            """Each client has stored and read three more objects."""
+            before = list(steps)
+            wait_until(
+                lambda: errors or all(now > then + 3 for now, then in zip(steps, before, strict=True)),
+                "the clients to go on",
+                timeout_s=2 * DEADLINE_S,
+            )
+
         threads = [threading.Thread(target=work, args=(number,)) for number in range(3)]
         for thread in threads:
             thread.start()
-        time.sleep(2)
-        cluster.kill(0)
-        time.sleep(3)
-        cluster.restart(0)
-        service.hosts[0] = service.host(0)
-        clients[0] = service.s3(0)
-        time.sleep(2)
-        stop.set()
-        for thread in threads:
-            thread.join()
+        try:
+            progress()
+            cluster.kill(0)
+            progress()
+            cluster.wait_members()
+            cluster.restart(0)
+            service.hosts[0] = service.host(0)
+            clients[0] = service.s3(0)
+            progress()
+        finally:
+            stop.set()
+            for thread in threads:
+                thread.join()
 
         assert not errors
         cluster.dog("cluster", "shutdown")

@@ -79,6 +79,7 @@ class Collector(ThreadingHTTPServer):
         self.server_close()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_across_sheep(sheep_cluster, tmp_path, monkeypatch):
     """A write is one trace with spans of every sheep that has a copy; dog trace records it beside that."""

@@ -25,7 +25,7 @@ def spread(cluster: SheepCluster) -> dict[str, bytes]:
     owners: set[int] = set()
     while owners != {0, 1} or len(contents) < 4:
         name = f"v{len(contents)}"
-        contents[name] = fill(cluster, name, len(contents), size=8 * MiB)
+        contents[name] = fill(cluster, name, len(contents), size=2 * MiB)
         owners.update(owner(cluster, name))
     return contents
 
@@ -57,7 +57,7 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
     """Volumes whose only copy was on a node that died are listed as unavailable, with the name of the node; their names
     are not given away; one of them can be deleted and made again; the others are whole when the node is back."""
     cluster = fresh_cluster(2, redundancy="1")
-    cluster.format()
+    cluster.format("-z", "20")
     contents = spread(cluster)
     away = sorted(name for name in contents if owner(cluster, name) == [1])
     vids = {name: vid_of_name(cluster, name) for name in contents}
@@ -93,8 +93,8 @@ def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
     """All nodes get new addresses: ``cluster recover force`` leads to a running cluster with all volumes, also if it
     is shut down before they have been brought back."""
     cluster = fresh_cluster(2, redundancy=redundancy)
-    cluster.format()
-    contents = spread(cluster) if redundancy == "1" else {"vm": fill(cluster, "vm", 1)}
+    cluster.format("-z", "20")
+    contents = spread(cluster) if redundancy == "1" else {"vm": fill(cluster, "vm", 1, size=3 * MiB)}
     cluster.dog("vdi", "snapshot", "-s", "s", next(iter(contents)))
     names = [row[:3] for row in rows(cluster)]
     for soon in (False, True):
@@ -119,7 +119,7 @@ def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
 def test_one_new_address(fresh_cluster: Start) -> None:
     """A node that comes back under another address, while the others run, brings back what only it has."""
     cluster = fresh_cluster(2, redundancy="1")
-    cluster.format()
+    cluster.format("-z", "20")
     contents = spread(cluster)
     cluster.stop(1)
     cluster.wait_recovered()

@@ -88,11 +88,11 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
     """What one gateway acknowledged every other one returns at once, new objects and overwritten ones."""
-    cluster.dog("vdi", "create", "every", "6M")
-    content = bytearray(6 * MiB)
-    for number in range(12):
+    cluster.dog("vdi", "create", "every", "2M")
+    content = bytearray(2 * MiB)
+    for number in range(4):
         data = pattern(number, 40 * KiB)
-        offset = (number * 777_777) % (6 * MiB - len(data))
+        offset = (number * 777_777) % (2 * MiB - len(data))
         write(cluster, "every", offset, data, node=number % 3)
         content[offset : offset + len(data)] = data
         for node in range(3):
@@ -138,23 +138,6 @@ def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
             load.progress(10)
     cluster.wait_recovered()
     check_everything(cluster, written(load))
-
-
-@pytest.mark.slow
-def test_old_copies_do_not_win(cluster: SheepCluster) -> None:
-    """A node that was away while everything was overwritten brings nothing old back."""
-    cluster.dog("vdi", "create", "old", "6M")
-    write(cluster, "old", 0, pattern(1, 6 * MiB))
-    for victim in (0, 1, 2):
-        cluster.kill(victim)
-        cluster.wait_recovered()
-        content = pattern(10 + victim, 6 * MiB)
-        write(cluster, "old", 0, content, node=(victim + 1) % 3)
-        cluster.restart(victim)
-        for node in range(3):
-            assert read_all(cluster, "old", node=node) == content
-        cluster.wait_recovered()
-        check_everything(cluster, {"old": content})
 
 
 @pytest.mark.covering

@@ -10,7 +10,7 @@ from scenes import MiB, write
 from sheepdog.client.management import Client, Unsafe
 from sheepdog.testing.processes.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +22,6 @@ def cluster(start_cluster) -> SheepCluster:
     return cluster
 
 
-@pytest.mark.slow
 def test_maintenance(cluster: SheepCluster) -> None:
     """It shows in the list and in the health report, and a second host is refused with the reason."""
     one, other = cluster.address(1), cluster.address(2)

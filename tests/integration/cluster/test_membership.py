@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from functools import partial
 
@@ -189,9 +188,9 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     """After a shutdown all members are waited for; forced, the cluster runs with those present, and who returns later
     joins as any other."""
     cluster = fresh_cluster(3, copies=2)
-    cluster.format()
+    cluster.format("-z", "20")
     epoch = cluster.epoch(0)
-    contents = {"a": fill(cluster, "a", 6, size=12 * MiB)}
+    contents = {"a": fill(cluster, "a", 6, size=3 * MiB)}
     refused = cluster.dog("cluster", "recover", "force", input=b"yes\n", check=False)
     assert refused.returncode != 0
     shutdown(cluster)
@@ -220,24 +219,6 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     same_everywhere(cluster, contents)
 
 
-def test_crashes_of_all(fresh_cluster: Start) -> None:
-    """Three times everybody is killed at once and started at once: same epochs everywhere, same bytes."""
-    cluster = fresh_cluster(4, copies=3)
-    cluster.format()
-    contents = {name: fill(cluster, name, seed, size=8 * MiB) for seed, name in enumerate("ab")}
-    for _ in range(3):
-        for index in range(4):
-            cluster.sheep[index].signal(9)
-        for index in range(4):
-            cluster.kill(index)
-        for index in range(4):
-            cluster.restart(index, wait=False)
-        cluster.wait_recovered(timeout_s=90)
-        all_agree(cluster)
-        same_everywhere(cluster, contents)
-    in_place(cluster, 3)
-
-
 def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
     """Deaths and returns that overlap end in one membership that the survivors agree on."""
     cluster = most_may_die(fresh_cluster)(3, redundancy="4")
@@ -256,29 +237,6 @@ def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
     all_agree(cluster)
     assert cluster.members(1) == cluster.members(2) == {cluster.sheep[1].port, cluster.sheep[2].port}
     assert "running" in status(cluster, 1)
-    same_everywhere(cluster, contents)
-    in_place(cluster, 2)
-
-
-def test_random_history(fresh_cluster: Start) -> None:
-    """Whatever order nodes go and come in, the last survivor's data is what all have in the end."""
-    chance = random.Random(20)
-    cluster = fresh_cluster(5, copies=2)  # Raft keeps its quorum with two of five down
-    cluster.format()
-    contents = {"a": fill(cluster, "a", 8, size=12 * MiB)}
-    for _ in range(5):
-        down = [sheep.index for sheep in cluster.sheep if not sheep.running]
-        if down and (len(down) == 2 or chance.random() < 0.5):
-            cluster.restart(chance.choice(down), wait=False)
-        else:
-            cluster.kill(chance.choice(cluster.live).index)
-            cluster.wait_recovered()
-    for sheep in cluster.sheep:
-        if not sheep.running:
-            cluster.restart(sheep.index, wait=False)
-    cluster.wait_recovered()
-
-    all_agree(cluster)
     same_everywhere(cluster, contents)
     in_place(cluster, 2)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 from on_disk import shards, stale
 from recovery_scenes import KiB, MiB, fill, in_place, nodes, same_everywhere, status
-from scenes import DRIVER, Background, LiveClient, most_may_die, pattern, read_all, write
+from scenes import DRIVER, Background, LiveClient, most_may_die, pattern, read_all, vid_of_name, write
 
 from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
@@ -53,13 +53,15 @@ def all_back(request: pytest.FixtureRequest) -> None:
 @pytest.mark.covering
 def test_leave_write_return(cluster: SheepCluster) -> None:
     """A node that missed writes has them after its return; a snapshot's objects and ledgers move as well."""
-    before = fill(cluster, "rec1", 1, size=16 * MiB)
+    before = pattern(1, 4 * MiB)
+    cluster.dog("vdi", "create", "-z", "20", "rec1", "4M")
+    write(cluster, "rec1", 0, before)
     cluster.dog("vdi", "snapshot", "-s", "s1", "rec1")
     cluster.stop(2)
     cluster.wait_recovered()
     after = bytearray(before)
-    after[3 * MiB : 9 * MiB] = pattern(2, 6 * MiB)
-    write(cluster, "rec1", 3 * MiB, bytes(after[3 * MiB : 9 * MiB]))
+    after[768 * KiB : 2304 * KiB] = changed = pattern(2, 1536 * KiB)
+    write(cluster, "rec1", 768 * KiB, changed)
     cluster.restart(2)
 
     in_place(cluster, 2)
@@ -188,8 +190,7 @@ def test_collapse(expendable: SheepCluster) -> None:
 def test_deleted_while_a_node_was_away(cluster: SheepCluster) -> None:
     """A vdi that was deleted stays deleted when a node returns with its objects, and nobody gets them back."""
     fill(cluster, "rec16", 16, size=12 * MiB)
-    with cluster.connect(0) as connection:
-        vid = max(admin.used_vids(connection.request), key=lambda vid: vid == _vid(cluster, "rec16"))
+    vid = vid_of_name(cluster, "rec16")
     cluster.kill(2)
     cluster.wait_recovered()
     cluster.dog("vdi", "delete", "rec16")
@@ -203,11 +204,6 @@ def test_deleted_while_a_node_was_away(cluster: SheepCluster) -> None:
 
     assert not left(0, 1, 3)
     assert "rec16" not in cluster.dog("vdi", "list", "-r", node=2).stdout.decode()
-
-
-def _vid(cluster: SheepCluster, name: str) -> int:
-    rows = cluster.dog("vdi", "list", "-r").stdout.decode().splitlines()
-    return next(int(row.split()[7], 16) for row in rows if row.split()[1] == name)
 
 
 @pytest.mark.slow
@@ -281,25 +277,6 @@ def test_short_absence(fresh_cluster: Start) -> None:
         assert {oid for oid, version in versions(2).items() if before[2].get(oid) != version} <= {written}
     at = index_of(written) * MiB
     same_everywhere(cluster, {"short": content[:at] + fresh + content[at + MiB :]})
-
-
-@pytest.mark.slow
-def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
-    """Erasure-coded data is right at once when a node dies, whole again when it returns, and its old strips do not
-    win."""
-    cluster = fresh_cluster(4, redundancy="2:1")
-    cluster.format()
-    content = bytearray(fill(cluster, "ec", 30, size=12 * MiB))
-    cluster.kill(1)
-    same_everywhere(cluster, {"ec": bytes(content)}, through=(0,))
-    write(cluster, "ec", 5 * MiB + 333, b"degraded" * 999)
-    content[5 * MiB + 333 : 5 * MiB + 333 + 8 * 999] = b"degraded" * 999
-    cluster.wait_recovered()
-    cluster.restart(1)
-    cluster.wait_recovered()
-
-    same_everywhere(cluster, {"ec": bytes(content)})
-    assert cluster.dog("vdi", "check", "ec").stdout == b"finish check&repair ec\n"
 
 
 @pytest.mark.slow

@@ -147,11 +147,11 @@ def test_the_advice_with_one_replica(fresh_cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("redundancy", REDUNDANCIES)
-def test_a_sample(fresh_cluster, redundancy):
+@pytest.mark.parametrize(("redundancy", "rounds"), [("3", 3), *((one, SAMPLE) for one in REDUNDANCIES)])
+def test_a_sample(fresh_cluster, redundancy, rounds):
     """Some files, damages and moments, chosen by the seed."""
     scene, chance = scene_with(fresh_cluster, redundancy), random.Random(f"{SEED} {redundancy}")
-    for kind in chance.sample(scene.kinds(), SAMPLE):
+    for kind in chance.sample(scene.kinds(), SAMPLE)[:rounds]:
         scene.round(kind, chance.choice(DAMAGES), chance.choice(MOMENTS))
 
 

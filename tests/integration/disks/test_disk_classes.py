@@ -13,7 +13,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600), pytest.mark.slow]
 
 SIZE = 8 << 20
 DATA = random.Random(1).randbytes(SIZE)
@@ -71,7 +71,6 @@ def test_create_clone_and_move(cluster: SheepCluster) -> None:
     ]
 
 
-@pytest.mark.slow
 def test_replace_a_disk_of_a_class(cluster: SheepCluster) -> None:
     """The last ssd of a host cannot be drained. A plugged one takes over, and keeps its class through a restart."""
     host, old, new = cluster.address(0), cluster.base / "ssd/0", cluster.base / "new/0"
@@ -93,7 +92,6 @@ def test_replace_a_disk_of_a_class(cluster: SheepCluster) -> None:
     assert cluster.dog("vdi", "read", "fast").stdout == DATA
 
 
-@pytest.mark.slow
 def test_tools_know_the_placement(cluster: SheepCluster) -> None:
     """With one copy in a class that one host has, the classic placement would name the wrong hosts."""
     disk = cluster.base / "rare/1"
@@ -112,7 +110,6 @@ def test_tools_know_the_placement(cluster: SheepCluster) -> None:
     assert "its classes are: hdd, rare, ssd" in refusal(cluster, "cluster", "df", "--class", "tape")
 
 
-@pytest.mark.slow
 def test_a_move_between_the_disks_of_a_host_under_load(cluster: SheepCluster) -> None:
     """A guest writes over a snapshot, and a host is killed. Nothing stays behind, and shared blocks stay shared."""
     cluster.dog("vdi", "snapshot", "-s", "first", "fast")

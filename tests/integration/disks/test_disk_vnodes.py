@@ -211,6 +211,7 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     on_own_disks(cluster)
 
 
+@pytest.mark.slow
 def test_built_store(tmp_path: Path) -> None:
     """Store directories of the format's description alone, with every object where the description's ring of disks
     wants it, open in the epoch in which they were left: all is there, nothing is moved and no epoch begins."""

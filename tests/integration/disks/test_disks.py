@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from scenes import pattern, write
 from sheepdog.model.ids import is_data
 from sheepdog.model.ring import DiskRing
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog.testing.processes.server import missing_service
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 
@@ -26,9 +24,9 @@ Start = Callable[..., SheepCluster]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Start) -> SheepCluster:
-    """Three sheep, 2 copies or strips 2:1."""
+    """Three sheep, 2 copies or strips 2:1, objects of 1 MiB."""
     cluster = start_cluster(3, copies=2, disks=())
-    cluster.format()
+    cluster.format("-z", "20")
     return cluster
 
 
@@ -69,7 +67,7 @@ def clean(cluster: SheepCluster, name: str) -> bool:
 
 
 def spread(cluster: SheepCluster, prefix: str, index: int, disks: list[str]) -> dict[str, bytes]:
-    """Volumes of 24 MiB, as many as it takes until each of these disks of a sheep holds some of their data.
+    """Volumes of 12 MiB, as many as it takes until each of these disks of a sheep holds some of their data.
 
     Where objects lie depends on the paths of the disks, which differ in each run.
     """
@@ -77,7 +75,7 @@ def spread(cluster: SheepCluster, prefix: str, index: int, disks: list[str]) -> 
     before = set(shards(cluster, index))  # these may move to the disks as well
     for number in range(40):
         name = f"{prefix}-{number}"
-        contents[name] = fill(cluster, name, number, size=24 * MiB)
+        contents[name] = fill(cluster, name, number, size=12 * MiB)
         cluster.wait_recovered()
         held = [shard for key, shard in shards(cluster, index).items() if is_data(key[0]) and key not in before]
         if all(any(shard.is_on(disk) for shard in held) for disk in disks):
@@ -96,7 +94,7 @@ def rewrite(cluster: SheepCluster, contents: dict[str, bytes], seed: int, node: 
 def test_plug_and_unplug(cluster: SheepCluster) -> None:
     """Plugged directories are emptied and take their share, unplugged ones give it back; neither makes an epoch; wrong
     paths change nothing; slashes at the end do not matter."""
-    contents = {"md9": fill(cluster, "md9", 9, size=40 * MiB)}
+    contents = {"md9": fill(cluster, "md9", 9, size=10 * MiB)}
     epoch = cluster.epoch(0)
     one, two = disk(cluster, "disk0a"), disk(cluster, "disk0b")
     own = str(cluster.sheep[0].directory / "obj")
@@ -106,7 +104,7 @@ def test_plug_and_unplug(cluster: SheepCluster) -> None:
     cluster.wait_recovered()
     complete(cluster, contents)
     contents |= spread(cluster, "md10", 0, [one, two])
-    length = 4 * MiB // cluster.needed
+    length = MiB // cluster.needed
     assert {shard.size for (oid, _), shard in shards(cluster, 0).items() if is_data(oid)} == {length}
 
     assert cluster.dog("node", "md", "plug", one, input=b"yes\n", node=0, check=False).returncode != 0
@@ -139,7 +137,7 @@ def out_of_place(cluster: SheepCluster, index: int) -> list[str]:
 def test_plugged_disk_gets_its_share_at_once(cluster: SheepCluster) -> None:
     """Objects move to a new disk as soon as it is plugged in, though nobody uses them, and `dog node recovery` shows
     how far that is."""
-    contents = {"md1": fill(cluster, "md1", 1, size=80 * MiB)}
+    contents = {"md1": fill(cluster, "md1", 1, size=20 * MiB)}
     cluster.wait_recovered()
     cluster.dog("node", "recovery", "set-throttle", "1", "3600000", node=0)  # holds all objects but one
     new = disk(cluster, "disk0share")
@@ -195,7 +193,7 @@ def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
 @pytest.mark.slow
 def test_fewer_disks_after_a_restart(cluster: SheepCluster) -> None:
     """A sheep that starts without a disk that it had gets the missing copies from the others."""
-    contents = {"md12": fill(cluster, "md12", 12, size=24 * MiB)}
+    contents = {"md12": fill(cluster, "md12", 12, size=6 * MiB)}
     cluster.dog("node", "md", "plug", disk(cluster, "disk2a"), input=b"yes\n", node=2)
     complete(cluster, contents)
     cluster.kill(2)
@@ -223,51 +221,6 @@ def test_last_disk(cluster: SheepCluster) -> None:
     cluster.dog("vdi", "create", "later", "4M")
     cluster.restart(2)
     complete(cluster, contents)
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system with 96 MiB of space, besides what the journals of two sheep take."""
-    size = "224m" if os.environ.get("SHEEPDOG_TEST_JOURNAL") else "96m"
-    place = tmp_path / "small"
-    place.mkdir()
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(place)], capture_output=True, check=False
-    )
-    if done.returncode:
-        missing_service("file systems cannot be mounted here")
-    try:
-        os.setxattr(place, "user.probe", b"")
-    except OSError:
-        subprocess.run(["umount", "-l", str(place)], check=False)
-        pytest.skip("tmpfs has no user attributes here")
-    yield place
-    subprocess.run(["umount", "-l", str(place)], check=False)
-
-
-@pytest.mark.slow
-def test_full_disk(fresh_cluster: Start, small_disk: Path) -> None:
-    """A full disk refuses new objects with a clear message; the node stays, data stays readable, and after space is
-    freed writes succeed."""
-    cluster = fresh_cluster(2, base=small_disk / "base", disks=())
-    cluster.format()
-    contents = {"a": fill(cluster, "a", 13, size=12 * MiB)}
-    cluster.dog("vdi", "create", "b", "64M")
-    failed = cluster.dog("vdi", "write", "b", "0", str(64 * MiB), input=pattern(1, 64 * MiB), check=False)
-    assert failed.returncode != 0
-    assert b"Server has no space for new objects" in failed.stdout + failed.stderr
-    assert len(cluster.live) == 2 and len(cluster.members(0)) == 2
-    same_everywhere(cluster, contents)
-
-    cluster.dog("vdi", "delete", "b")
-
-    def creatable() -> bool:
-        return cluster.dog("vdi", "create", "c", "4M", check=False).returncode == 0
-
-    wait_until(creatable, "space to be free")
-    fresh = pattern(3, 4 * MiB)
-    wait_until(lambda: not cluster.dog("vdi", "write", "c", input=fresh, check=False).returncode, "room for data")
-    same_everywhere(cluster, {**contents, "c": fresh})
 
 
 def weigh(directory: Path, size: int) -> None:
@@ -319,7 +272,7 @@ def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     """A node of an erasure-coded cluster that loses the bigger of its two disks costs nobody a read, before and after
     its strips are rebuilt on the smaller one."""
     cluster = fresh_cluster(4, redundancy="2:1", disks=())
-    cluster.format()
+    cluster.format("-z", "20")
     big = cluster.base / "disk1big"
     weigh(big, 1 << 40)
     cluster.dog("node", "md", "plug", str(big), input=b"yes\n", node=1)

@@ -101,6 +101,7 @@ def test_a_journal_elsewhere(fresh_cluster, tmp_path, thin):
     assert exported(tmp_path, "disk", f"{directory},{tmp_path / 'moved'}") == (new, [])
 
 
+@pytest.mark.slow
 def test_a_lost_log(fresh_cluster, tmp_path):
     """Without its log and the record of it, a node that has crashed vouches for nothing that it was writing."""
     cluster = fresh_cluster(1, redundancy="1", thin=True)

@@ -9,7 +9,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.processes.cluster import wait_until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 
@@ -25,7 +25,6 @@ def modes(cluster, name):
     return [volume["cache"] for volume in json.loads(cluster.dog("vdi", "list", name, "--json").stdout)]
 
 
-@pytest.mark.slow
 def test_mode(cluster):
     """The mode follows the volume through snapshots, rollbacks and renames, and goes with it."""
     dog = cluster.dog
@@ -61,7 +60,6 @@ def test_refusals(cluster):
     assert (modes(cluster, "coded"), modes(cluster, "other")) == (["write-through"], [])
 
 
-@pytest.mark.slow
 def test_flushed_writes_survive_a_crash(cluster):
     """All sheep are killed with cached writes. Flushed ones are there, and the replicas agree."""
     cluster.dog("vdi", "create", "--write-back", "disk", "16M")

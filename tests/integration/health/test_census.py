@@ -8,7 +8,7 @@ import pytest
 from sheepdog.model.ids import REPLICA, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 DATA = random.Random(1).randbytes(4 * MiB)
@@ -32,7 +32,6 @@ def say(cluster, line, code=0):
     return (done.stdout + done.stderr).decode()
 
 
-@pytest.mark.slow
 def test_census(cluster):
     """All commands show the same count."""
     assert say(cluster, "cluster census") == "7 objects, all complete.\n"
@@ -62,7 +61,6 @@ def test_dry_runs(cluster):
     say(cluster, "vdi delete huge")
 
 
-@pytest.mark.slow
 def test_cancel_a_move(cluster):
     """A move that cannot finish is undone."""
     say(cluster, "vdi create -c 2 slow 8M")
@@ -78,7 +76,6 @@ def test_cancel_a_move(cluster):
     assert cluster.dog("vdi", "read", "slow", "0", str(len(DATA))).stdout == DATA
 
 
-@pytest.mark.slow
 def test_clone_of_a_moved_volume(cluster):
     """The clone shows the redundancy that its objects really have, and a check judges them by that."""
     say(cluster, "vdi move a --copies 2:1")
@@ -88,7 +85,6 @@ def test_clone_of_a_moved_volume(cluster):
     assert "there is no volume absent" in say(cluster, "vdi info absent", 1)
 
 
-@pytest.mark.slow
 def test_dry_runs_of_restores(cluster, tmp_path):
     """Restores from a backup and from a cluster snapshot tell their space, and store nothing."""
     say(cluster, f"backup run {tmp_path}/backups a")
@@ -100,7 +96,6 @@ def test_dry_runs_of_restores(cluster, tmp_path):
     assert say(cluster, "vdi list -r") == before
 
 
-@pytest.mark.slow
 def test_dead_host(cluster):
     """The census names the volumes that a dead host leaves degraded or unreadable, and a check fails on the latter."""
     say(cluster, "vdi create -z 20 -c 1 single 32M")

@@ -10,7 +10,7 @@ from sheepdog.testing.processes.cluster import wait_until
 from sheepdog_cli.dog import classic
 from sheepdog_cli.dog.vdi import check
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 
@@ -22,7 +22,6 @@ def cluster(start_cluster):
     return cluster
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 @pytest.mark.parametrize("event", ["deletion", "discard"])
 def test_freed_objects_are_not_lost(cluster, event, redundancy):

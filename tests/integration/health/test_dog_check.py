@@ -226,13 +226,15 @@ def test_strips(cluster: SheepCluster) -> None:
     assert read(cluster, "strips", 0, 2 * MiB) == content[: 2 * MiB]
 
 
-def test_strips_while_clients_write(cluster: SheepCluster) -> None:
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_strips_while_clients_write(cluster: SheepCluster, rounds: int) -> None:
     """Strips that go missing or bad while clients write are made anew without mixing old and new: whatever
     was answered is read back at once and afterwards."""
-    cluster.dog("vdi", "create", "-c", "2:1", "busy strips", "1M")
-    write(cluster, "busy strips", 0, bytes(MiB))
-    oid = data_oid(vid_of_name(cluster, "busy strips"), 0)
-    with volume(cluster, "busy strips", node=1) as opened:
+    name = f"busy strips {rounds}"
+    cluster.dog("vdi", "create", "-c", "2:1", name, "1M")
+    write(cluster, name, 0, bytes(MiB))
+    oid = data_oid(vid_of_name(cluster, name), 0)
+    with volume(cluster, name, node=1) as opened:
 
         def step(number: int) -> None:
             data = (number + 1).to_bytes(8, "little") * (64 * KiB // 8)
@@ -241,20 +243,20 @@ def test_strips_while_clients_write(cluster: SheepCluster) -> None:
 
         with Background(step) as writer:
             writer.wait(16)
-            for number in range(9):
+            for number in range(3 * rounds):
                 (shard,) = replicas(cluster, oid, number % 3)
                 if shard.packed:
                     shard.overwrite(b"rot", number * 40 * KiB)
                 else:
                     shard.remove()
-                done = cluster.dog("vdi", "check", "busy strips", node=5)
+                done = cluster.dog("vdi", "check", name, node=5)
                 assert done.stderr == b""
                 writer.wait(2)
-    content = read_all(cluster, "busy strips", node=3)
+    content = read_all(cluster, name, node=3)
     for number in range(16):
         last = max(step for step in range(writer.steps) if step % 16 == number) if writer.steps > number else -1
         assert content[number * 64 * KiB :][: 64 * KiB] == (last + 1).to_bytes(8, "little") * (64 * KiB // 8)
-    assert cluster.dog("vdi", "check", "busy strips").stdout == b"finish check&repair busy strips\n"
+    assert cluster.dog("vdi", "check", name).stdout == f"finish check&repair {name}\n".encode()
 
 
 def test_dry_run(cluster: SheepCluster) -> None:
@@ -330,13 +332,15 @@ def test_whole_cluster(cluster: SheepCluster) -> None:
                                                                                (other, "second")))]  # fmt: skip
 
 
-def test_while_clients_write(cluster: SheepCluster) -> None:
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_while_clients_write(cluster: SheepCluster, rounds: int) -> None:
     """Copies that differ because a write is on its way are not mended with old data: whatever was written and
     answered is read back at once and afterwards, and all copies are equal in the end."""
-    cluster.dog("vdi", "create", "busy", "2M")
-    write(cluster, "busy", 0, bytes(2 * MiB))
+    name = f"busy {rounds}"
+    cluster.dog("vdi", "create", name, "2M")
+    write(cluster, name, 0, bytes(2 * MiB))
     done = 0
-    with volume(cluster, "busy", node=1) as opened:
+    with volume(cluster, name, node=1) as opened:
 
         def step(number: int) -> None:
             nonlocal done
@@ -346,13 +350,13 @@ def test_while_clients_write(cluster: SheepCluster) -> None:
             done = number + 1
 
         with Background(step) as writer:
-            for options in [[], [], [], [], ["--dry-run"]] * 3:
-                cluster.dog("vdi", "check", *options, "busy", node=5)
+            for options in [[], [], [], [], ["--dry-run"]] * rounds:
+                cluster.dog("vdi", "check", *options, name, node=5)
                 writer.wait(3)
-    content = read_all(cluster, "busy", node=3)
+    content = read_all(cluster, name, node=3)
     assert content[MiB - 32 * KiB : MiB + 32 * KiB] == done.to_bytes(8, "little") * (64 * KiB // 8)
-    vid = vid_of_name(cluster, "busy")
+    vid = vid_of_name(cluster, name)
     for index in range(2):
         copies = [shard.read_bytes() for shard in replicas(cluster, data_oid(vid, index))]
         assert copies == [content[index * MiB : (index + 1) * MiB]] * 3
-    assert cluster.dog("vdi", "check", "busy").stdout == b"finish check&repair busy\n"
+    assert cluster.dog("vdi", "check", name).stdout == f"finish check&repair {name}\n".encode()

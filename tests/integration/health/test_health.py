@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from scenes import MiB, write
 
+from sheepdog.client.management import Client
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog_cli.dog import classic
 
@@ -30,6 +31,12 @@ def health(cluster: SheepCluster, *words: str, node: int = 0) -> tuple[int, Any]
     if document:
         document["problems"] = [problem for problem in document["problems"] if problem["about"] != "local-access"]
     return done.returncode, document
+
+
+def state(cluster: SheepCluster) -> str:
+    """What the management API says, which is cheaper to poll than dog."""
+    with Client(cluster.address()) as client:
+        return client.health().state
 
 
 def on_terminal(cluster: SheepCluster, *words: str) -> str:
@@ -74,7 +81,7 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster], capsys:
     assert raw[0] == "degraded" and raw[1].startswith("1 ")
 
     cluster.restart(2)
-    wait_until(lambda: health(cluster)[0] == 0, "the cluster to be whole")
+    wait_until(lambda: state(cluster) == "healthy" and health(cluster)[0] == 0, "the cluster to be whole")
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.sheep import reserve_port, run_python
 from sheepdog_cli.dog.cluster.report_parts import LOG_BYTES_MAX
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Clusters = Callable[..., SheepCluster]
 PASSPHRASE = "a passphrase that nobody may see"
@@ -60,7 +60,6 @@ def use_secrets(cluster: SheepCluster, place: Path) -> list[str]:
     return [PASSPHRASE, base64.b64encode(chap.key[:30]).decode(), chap.key.hex(), token[-64:], s3, raft, *pem]
 
 
-@pytest.mark.slow
 def test_report_has_no_secret(sheep_cluster: Clusters, config: Path, tmp_path: Path) -> None:
     """The report has the words of every member and a debug log, and no key, password, token or passphrase."""
     cluster = sheep_cluster(3, setup="init")
@@ -83,7 +82,6 @@ def test_report_has_no_secret(sheep_cluster: Clusters, config: Path, tmp_path: P
     assert [name for name, text in files.items() if "(exit code" in text and "health" not in name] == []
 
 
-@pytest.mark.slow
 def test_broken_cluster(sheep_cluster: Clusters, config: Path, tmp_path: Path) -> None:
     """Without a quorum the survivor still reports, and a sheep that hangs costs only its own parts."""
     cluster = sheep_cluster(3, setup="init")

@@ -15,7 +15,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -40,20 +40,18 @@ def scrub(cluster: SheepCluster) -> list[dict[str, Any]]:  # Any: JSON documents
     logged = {sheep: sheep.log_bytes() for sheep in cluster.live}
     cluster.dog("node", "scrub", "start", "-A", "-R", "1000")
 
+    entries: list[dict[str, Any]] = []  # Any: JSON documents
+
     def ended() -> bool:
-        return not any(entry["running"] or entry["repairing"] for entry in every())
+        entries[:] = json.loads(cluster.dog("node", "scrub", "status", "-A", "--json").stdout)
+        assert all(entry["started"] for entry in entries)
+        return not any(entry["running"] or entry["repairing"] for entry in entries)
 
-    def every() -> list[dict[str, Any]]:  # Any: JSON documents
-        found: list[dict[str, Any]] = json.loads(cluster.dog("node", "scrub", "status", "-A", "--json").stdout)
-        return found
-
-    before = {entry["node"]: entry["started"] for entry in every()}
     # A sheep that is still saving the notes of its former pass reports that one as ended.
     wait_until(lambda: all(b"scrub: done" in sheep.log_since(at) for sheep, at in logged.items()), "the passes end")
-    assert all(entry["started"] for entry in every())
     wait_until(ended, "the scrub ends")
-    assert set(before) == {entry["node"] for entry in every()}
-    return every()
+    assert {entry["node"] for entry in entries} == {sheep.address for sheep in logged}
+    return entries
 
 
 def disk(cluster: SheepCluster, name: str, seed: int, size: int = 3 * MiB) -> tuple[bytes, list[int]]:
@@ -115,7 +113,6 @@ def test_scrub_repairs(cluster: SheepCluster) -> None:
     assert "state idle" in raw, raw
 
 
-@pytest.mark.slow
 def test_all_copies_corrupt(cluster: SheepCluster) -> None:
     """Where no good copy is left that is said, clients get an error, and everything is kept for whoever can do more."""
     content, oids = disk(cluster, "lost", 4)
@@ -161,7 +158,6 @@ def test_check_repairs(cluster: SheepCluster) -> None:
     assert read(cluster, "checked", 0, len(content)) == content
 
 
-@pytest.mark.slow
 def test_rate_and_stop(cluster: SheepCluster) -> None:
     """A pass keeps to its rate, can be stopped, and goes on where it was."""
     disk(cluster, "slow", 6, 12 * MiB)
@@ -183,7 +179,6 @@ def test_rate_and_stop(cluster: SheepCluster) -> None:
     assert (bad.returncode, b"Invalid rate" in bad.stderr) == (64, True)
 
 
-@pytest.mark.slow
 def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     """A corrupt copy is no source: a node that gets the object anew gets the right bytes, whoever leads."""
     content, oids = disk(cluster, "moved", 7)
@@ -211,7 +206,6 @@ def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     assert read(cluster, "moved", 0, len(content), node=gone) == content
 
 
-@pytest.mark.slow
 def test_damage_while_down(cluster: SheepCluster) -> None:
     """Checksums outlast a shutdown. What was edited meanwhile is taken as it is, and a store without any checksums, as
     the original leaves it, is compared, and gets them."""
@@ -264,10 +258,9 @@ def cluster_start(cluster: SheepCluster) -> None:
     cluster.wait_recovered()
 
 
-@pytest.mark.slow
-def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
+def test_strips(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """With checksums a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
-    cluster = start_cluster(3, store="tree", redundancy="2:1")
+    cluster = fresh_cluster(3, store="tree", redundancy="2:1")
     cluster.format("-z", "20")
     content, oids = disk(cluster, "strips", 9)
     copies = {(oid, strip): replicas(cluster, oid, strip)[0] for oid in oids for strip in range(3)}
@@ -296,7 +289,6 @@ def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     assert read(cluster, "strips", 0, len(content)) == content
 
 
-@pytest.mark.slow
 def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """After ``kill -9`` of all holders no copy is known. They are compared soon, without a pass: one that went bad
     becomes as the others, and what goes bad from then on is noticed."""

@@ -18,7 +18,7 @@ from sheepdog.model.node import default_zone, parse_address
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.sheep import HOST, run_python
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 HOSTNAME = os.uname().nodename
 ZONE = default_zone(parse_address(HOST))
@@ -68,7 +68,6 @@ def label(cluster, index):
     return HostNames({cluster.address(index): HOSTNAME}).node(cluster.address(index))
 
 
-@pytest.mark.slow
 def test_load(cluster):
     """Both commands attribute a guest's writes to its volume and its gateway, and leave an idle volume out."""
     stop, seen = threading.Event(), {}
@@ -122,7 +121,6 @@ def test_names_and_real_bytes(cluster):
     assert named.splitlines()[1].split() == [cluster.address(0), str(ZONE), "up"]
 
 
-@pytest.mark.slow
 def test_outage(cluster):
     """An open screen outlives its node, names the host that is down, and still reports without a quorum."""
     with terminal(cluster, "status", "-w", "-i", "500ms", node=2) as until:
