@@ -37,6 +37,7 @@ async def capacity(site):
     return Capacity.unpack(await site.ask("capacity"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "usable"), [(0, 2), (POLICY_2_1, 4)])
 def test_the_smallest_of_three_hosts_sets_the_limit(sizes, policy, usable):
     """With as many zones as shards, every host stores a part of every object. A snapshot provisions nothing."""

@@ -106,6 +106,7 @@ def test_shared_objects(redundancy, fatal):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_vanished_shards_are_rebuilt():
     """The cluster is degraded while a node lacks shards without knowing it, and repairs that by itself."""
 
@@ -296,6 +297,7 @@ def test_maintenance_minds_the_last_replica():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_resume_waits_for_the_last_replica(monkeypatch):
     """Two of three hosts would do, but the third has the only replica of an object."""
     survive_ends(monkeypatch)

@@ -164,6 +164,7 @@ def test_overlays_outlive_their_makers():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_discards_free_an_overlay():
     """It goes when no data is left in it, and otherwise keeps its other blocks."""
 
@@ -206,6 +207,7 @@ def test_reshaping_under_a_guest(job):
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_a_move_whose_map_write_seems_to_fail():
     """The inode names the copy and the overlay is still there. The next write must not go to the overlay."""
 
@@ -226,6 +228,7 @@ def test_a_move_whose_map_write_seems_to_fail():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_a_move_without_space():
     """The guest goes on with the overlay."""
 
@@ -243,6 +246,7 @@ def test_a_move_without_space():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_a_move_that_comes_after_the_snapshot():
     """Its map write is refused, because it would remove an overlay that the next generation uses."""
 
@@ -261,6 +265,7 @@ def test_a_move_that_comes_after_the_snapshot():
     on_thin(scenario)
 
 
+@pytest.mark.slow
 def test_a_classic_reader_follows_a_move():
     """An overlay that was freed instead is an error, even if an interrupted move has left a copy of it."""
 

@@ -112,6 +112,7 @@ def test_host_that_is_cut_off_altogether():
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 def test_joiner_that_cannot_reach_the_members():
     """It leaves again before it has the state of the cluster, and waits outside."""
 

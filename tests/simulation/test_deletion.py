@@ -63,6 +63,7 @@ async def check(simulation, name, content, snapshot=None):
         assert await read(simulation, name, index * MiB, BLOCK, snapshot) == bytes([byte]) * BLOCK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("redundancy", "waits"), [("3", True), pytest.param("2:1", False, marks=pytest.mark.slow)])
 def test_messages_and_commits(monkeypatch, redundancy, waits):
     """A volume and its snapshot go with a few requests and commits for each pair of nodes, and without a ledger."""
@@ -129,7 +130,8 @@ def test_old_nodes(monkeypatch):
     run(scenario, setup="init")
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-6"))
 def test_any_order(monkeypatch, seed):
     """Snapshots, clones and overwrites, and then deletions in any order, some at once: nothing is lost or left."""
     monkeypatch.setattr(returned_references, "STEP_ENTRIES", 4)
@@ -298,6 +300,7 @@ def test_the_base_of_an_unfinished_clone_changes(monkeypatch, first):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_writes_after_an_outage_in_a_snapshot(monkeypatch):
     """A classic client reconnects and goes on with its vid. The map that the child has copied lacks its new object."""
 
@@ -366,6 +369,7 @@ def test_a_node_dies_in_a_batch(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["lost answer", "dead host", "outage"])
 def test_a_fault_in_a_batch_leaks_no_private_object(monkeypatch, fault):
     """A repeated map write finds its entries cleared, and the sweep skips a volume that is older than the processes."""

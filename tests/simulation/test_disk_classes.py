@@ -132,6 +132,7 @@ def test_recovery_drain_and_growth_keep_the_class():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_refusals():
     """Each names the cause, and leaves nothing behind."""
 

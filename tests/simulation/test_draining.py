@@ -238,6 +238,7 @@ def test_remove_a_lost_host(monkeypatch):
     run(scenario, recovery_delay_s=600)
 
 
+@pytest.mark.slow
 def test_a_host_that_was_lost_long_ago(monkeypatch):
     """The cluster knows it until it is removed, however many epochs have passed."""
     monkeypatch.setattr("sheepdog.daemon.admin.hosts.survey.EPOCHS_MAX", 2)

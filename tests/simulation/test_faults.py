@@ -146,9 +146,10 @@ async def crowded(simulation, faults, *, gateways=0, **load):
     await judge(simulation, workload)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, seed):
     """The order of an object goes to gateways and back all the time, and nothing is lost by it.
 
@@ -172,11 +173,10 @@ def test_order_that_is_lent_to_gateways(faults, seed):
 BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", slow_except(seeds(), 2))
-@pytest.mark.parametrize(
-    "faults", slow_except([broken_connections, mixed], broken_connections), ids=lambda faults: faults.__name__
-)
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
 def test_write_batches(faults, seed):
     """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
     with reaching(PeerPool, "broadcast", lambda pool, links, epoch, batch: len(batch) > 1):

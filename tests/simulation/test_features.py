@@ -56,6 +56,7 @@ async def formatted_by_an_old_release(simulation) -> Site:
     return site
 
 
+@pytest.mark.slow
 def test_an_upgraded_cluster_waits_for_the_operator(old):
     """Nothing new is used before the confirmation, which needs all members and lasts through an outage."""
 

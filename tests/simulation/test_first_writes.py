@@ -12,7 +12,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import ShardChange
 from sheepdog.wire.results import Result
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
 from .operations import run
 
@@ -123,8 +123,9 @@ def test_a_node_refuses(obstacle, tear):
     simulate(1, scenario, thin=True, tear=tear)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
-@pytest.mark.parametrize("victim", slow_except(["gateway", "other"], "gateway"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-4"))
+@pytest.mark.parametrize("victim", ["gateway", "other"])
 def test_a_host_dies_meanwhile(victim, seed):
     """Each acknowledged write is on all replicas, each other one is there or not, and the volume takes more writes."""
 

@@ -46,6 +46,7 @@ def test_move_after_a_shutdown(monkeypatch, recovering):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_absent_host_has_the_inode_of_a_deleted_vid(stores):
     """A move changes that inode, so the host must not keep its replica when it returns."""
 

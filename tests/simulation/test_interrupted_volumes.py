@@ -21,6 +21,7 @@ from .operations import run
 from .test_deletion import check, family, fill, outage_in
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_an_object_is_made_again_after_an_outage_in_a_snapshot(monkeypatch, writes):
     """The map looks as it did, but the discard has dropped the reference. The counts must not have grown by then."""
@@ -44,6 +45,7 @@ def test_an_object_is_made_again_after_an_outage_in_a_snapshot(monkeypatch, writ
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_classic_client_clears_the_base_of_an_unfinished_clone(monkeypatch):
     """The clone cannot be counted any more, so it must not appear with objects that go with another volume."""
 
@@ -62,6 +64,7 @@ def test_a_classic_client_clears_the_base_of_an_unfinished_clone(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_an_unfinished_clone_is_unreadable_while_its_base_is_cloned(monkeypatch):
     """The other clone changes the digest, but the first one has no references yet, so it cannot have been counted."""
 

@@ -55,6 +55,7 @@ async def findings(one):
     return [(problem.severity, problem.text) for problem in (await one.health()).problems if problem.about == "job"]
 
 
+@pytest.mark.slow
 def test_outcome_outlasts_an_outage_for_a_day():
     """A client that asks late still learns how its job has ended."""
 
@@ -241,6 +242,7 @@ def test_a_cancelled_deletion_is_postponed(monkeypatch, how):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_cancelled_expiry_keeps_the_trash():
     """The operator can restore one expired volume, and the other goes when the expiry is resumed."""
 

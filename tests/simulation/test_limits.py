@@ -146,6 +146,7 @@ def test_no_charge_for_a_client_that_has_gone():
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zeroes", [False, True])
 def test_a_huge_range_takes_many_steps(zeroes):
     """A discard or zeroing of a terabyte gives the event loop back often, and frees what lies at its end."""

@@ -97,6 +97,7 @@ def test_faults_on_the_local_store(machines, faults, seed):
     assert bool(machines.replays) == (faults is killed)
 
 
+@pytest.mark.slow
 def test_scrub_finds_an_outdated_replica(machines, monkeypatch):
     """A wrong record of changes leaves a replica live that matches its own checksums. The scrub repairs it."""
     monkeypatch.setattr(ChangeRecord, "_collect", lambda record: record._shards.changed.clear())

@@ -30,7 +30,7 @@ from sheepdog.errors import (
 )
 from sheepdog.model.settings import INCOMPLETE, Change
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .managing import MiB, api, on_cluster, read, write
 
 
@@ -147,7 +147,8 @@ def test_ids_never_lead_to_another_volume():
     on_cluster(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-6"))
 def test_operators_at_once(seed):
     """While one operator snapshots and renames a volume, another changes it by id. No change is lost or misplaced."""
 
@@ -215,6 +216,7 @@ def test_in_use_right_after_a_snapshot():
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_lists_during_snapshots():
     """A volume is in every list and on exactly one page, also while snapshots keep changing its vid."""
 
@@ -242,7 +244,8 @@ def test_lists_during_snapshots():
     on_cluster(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds("1-6"), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-6"))
 def test_a_node_dies_during_calls(seed):
     """The caller repeats its calls on another node, and ends with exactly one of everything."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from sheepdog.contracts.measurements import Measurements
@@ -80,6 +81,7 @@ def test_measurements() -> None:
     simulate(1, scenario, setup="classic")  # it measures three sheep before their format
 
 
+@pytest.mark.slow
 def test_load_and_freed_space_of_all() -> None:
     """Through any sheep one sees what clients do at the others, and how far the space of deleted volumes is free."""
 

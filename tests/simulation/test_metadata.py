@@ -156,6 +156,7 @@ def test_finds_planted_bugs(monkeypatch, plant):
             run(outages, seed, setup="init")
 
 
+@pytest.mark.slow
 def test_a_host_that_cannot_store_is_not_relied_on(monkeypatch):
     """It and a host that was absent have all objects, but the change is only on the third host."""
     vote(monkeypatch, 0, 1, 2)
@@ -340,6 +341,7 @@ def test_migration_that_only_one_host_has_stored(monkeypatch, second_outage):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_removed_host_returns_when_it_is_accepted(monkeypatch):
     """The refusal names a way back, and that way works."""
     refusals = survive_ends(monkeypatch)
@@ -368,6 +370,7 @@ def test_a_removed_host_returns_when_it_is_accepted(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_hosts_are_rows_until_they_are_removed(monkeypatch):
     """A removed node stays out, also after an outage, and a new one at its address gets another id."""
     refusals = survive_ends(monkeypatch)

@@ -69,6 +69,7 @@ def test_the_sample_module():
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_a_node_without_the_modules():
     """It serves guests, refuses what a module would have to act on, and health names what it lacks."""
 

@@ -125,6 +125,7 @@ def test_move_pauses_and_is_cancelled(stores, before, after):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_join_pauses_and_rebuild_does_not(stores):
     """A crowded host gets no data after it has joined, but it does when another host has died."""
 
@@ -143,6 +144,7 @@ def test_join_pauses_and_rebuild_does_not(stores):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_flattening_pauses_and_is_cancelled(stores):
     """A cancelled flattening does not continue when there is room again."""
 

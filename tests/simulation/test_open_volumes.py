@@ -90,6 +90,7 @@ def test_object_that_outlives_its_entry():
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 def test_read_that_waited_for_its_sheep_to_return():
     """While its sheep was cut off, a snapshot was taken and the block overwritten. The read sees the new data."""
 

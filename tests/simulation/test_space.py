@@ -159,6 +159,7 @@ def test_unreadable_inode_and_recovery(monkeypatch):
     simulate(5, scenario)
 
 
+@pytest.mark.slow
 def test_cost(monkeypatch):
     """Nothing is measured unless somebody asks, many questions share one measurement, and old maps are read once."""
     maps = []

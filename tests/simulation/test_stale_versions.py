@@ -139,6 +139,7 @@ async def fourth_joins(simulation, disk):
     return moved
 
 
+@pytest.mark.slow
 def test_node_that_dies_before_it_has_checked_its_last_epoch(monkeypatch):
     """The replicas that it has written in that epoch count for it, and not only for the one before."""
 

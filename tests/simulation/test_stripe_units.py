@@ -36,6 +36,7 @@ async def classic_volume(simulation, monkeypatch, hosts=4):
     return scene
 
 
+@pytest.mark.slow
 def test_inherited_and_kept():
     """Snapshots, clones and rollbacks have the unit, and a client that rewrites the inode does not remove it."""
 

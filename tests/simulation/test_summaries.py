@@ -28,7 +28,7 @@ from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
-from .cases import seeds, slow_except
+from .cases import seeds
 from .managing import api
 from .test_faults import isolated, judge, killed
 
@@ -121,7 +121,8 @@ def test_only_what_changed_is_marked_stale(retired, absence):
     simulate(1, scenario, setup="init")
 
 
-@pytest.mark.parametrize("seed", slow_except(range(3), 0))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_host_with_two_nodes(retired, seed):
     """The nodes of one zone leave and return one after the other, and keep most of their objects."""
 
@@ -157,6 +158,7 @@ async def overlapping_absences(simulation):
     await disk.check()
 
 
+@pytest.mark.slow
 def test_record_that_was_lost():
     """A node compares everything if another one has restarted meanwhile."""
     simulate(1, overlapping_absences, setup="init")
@@ -316,7 +318,8 @@ def test_planted_bugs_under_guests(monkeypatch, bug):
             simulate(seed, lambda simulation: sparse_writes(simulation, 3), setup="init")
 
 
-@pytest.mark.parametrize("planted", slow_except([False, True], False), ids=["as it is", "planted: all is kept"])
+@pytest.mark.slow
+@pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: all is kept"])
 def test_replicas_that_were_handed_back(monkeypatch, planted):
     """A node has stood in for an absent one, and does so again after the objects have changed."""
 
@@ -374,6 +377,7 @@ def test_shards_that_come_back(monkeypatch, planted):
             assert read <= changed
 
 
+@pytest.mark.slow
 def test_fewest_replicas_first(monkeypatch):
     """After the loss of two nodes, each node rebuilds the objects that have one replica before those that have two."""
     listed, run = [], Passes.run

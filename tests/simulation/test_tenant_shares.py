@@ -113,6 +113,7 @@ def test_a_large_tenant_keeps_what_it_has(monkeypatch):
     on_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_the_reserve(monkeypatch):
     """With full settings, health warns, a small tenant continues, and the operator can fence, revoke and delete."""
     monkeypatch.setattr("sheepdog.daemon.metadata.settings.TOTAL_BYTES_MAX", 128 << 10)

@@ -188,6 +188,7 @@ def test_recovery_that_had_not_finished(finished):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_grace")
 def test_host_that_was_being_rebuilt():
     """A host that had not got its objects back after the loss of its disk does not count as having them."""
@@ -229,6 +230,7 @@ def test_later_epoch_of_the_absent_host():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_grace")
 def test_old_copy_is_no_witness():
     """A host that has come back from an old copy may have forgotten a later epoch."""
@@ -424,6 +426,7 @@ def test_vote_before_the_join(monkeypatch, case):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_absent_host_without_a_record():
     """The voters have lost their records, or the host runs an older release. That proves nothing."""
 

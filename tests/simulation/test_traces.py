@@ -76,6 +76,7 @@ def test_a_write(through: str) -> None:
     simulate(3, scenario)
 
 
+@pytest.mark.slow
 def test_order_that_goes_back_and_forth(monkeypatch: pytest.MonkeyPatch) -> None:
     """Several sheep bring changes of one object to the others for one request; each span has a number of its own."""
     monkeypatch.setattr(leases, "FORWARDED_MAX", 1)

@@ -100,6 +100,7 @@ def test_one_host_and_the_witness_continue_after_an_outage(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_epoch_that_the_witness_never_stored(monkeypatch):
     """The other host has continued under that number, so the log of the first one does not show that it has all."""
 
@@ -150,6 +151,7 @@ def test_broken_path_to_the_witness(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_the_newer_host_is_given_up(monkeypatch):
     """The survivor's older data stays unreadable until the operator removes that host, and is told what that costs."""
 
@@ -179,6 +181,7 @@ def test_the_newer_host_is_given_up(monkeypatch):
     run(scenario, setup="init")
 
 
+@pytest.mark.slow
 def test_forced_start_without_the_last_epoch(monkeypatch):
     """No present host has logged the epoch in which the lost one served alone. The removal names the volume anyway."""
 

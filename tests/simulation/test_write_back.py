@@ -14,7 +14,6 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
-from .cases import slow_except
 from .guests import BLOCK, Guest, MiB
 from .test_faults import broken_connections, seeds
 from .test_open_volumes import isolated
@@ -108,7 +107,8 @@ def test_flush(flusher, found):
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
 def test_replicas_converge(seed):
     """Each replica keeps or loses unflushed writes by chance, long after the ordinary marks of the objects expired."""
 
@@ -123,7 +123,8 @@ def test_replicas_converge(seed):
     run(scenario, seed)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
 def test_replicas_converge_when_the_cluster_went_on(seed):
     """Both replicas of an object lose power, and return to a running cluster with different data."""
 
@@ -141,8 +142,9 @@ def test_replicas_converge_when_the_cluster_went_on(seed):
     run(scenario, seed, hosts=3, copies=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away_s", [0, 10])
-@pytest.mark.parametrize("lost", slow_except([(0,), (1, 2)], (1, 2)))
+@pytest.mark.parametrize("lost", [(0,), (1, 2)])
 def test_replica_loses_power_before_the_flush(lost, away_s):
     """The other replicas have the writes, so the flush succeeds, and covers the returned replica too."""
 
@@ -222,6 +224,7 @@ def test_cluster_stops(crash):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_objects_move_before_the_flush():
     """Writes survive an epoch change that gives their objects to new nodes."""
 
@@ -235,6 +238,7 @@ def test_objects_move_before_the_flush():
     run(scenario, hosts=2, copies=1)
 
 
+@pytest.mark.slow
 def test_only_a_stale_copy_has_the_write():
     """One replica loses power and the other loses the object. The flush has the object recovered before it succeeds."""
 
@@ -255,6 +259,7 @@ def test_only_a_stale_copy_has_the_write():
     run(scenario, hosts=2, copies=2)
 
 
+@pytest.mark.slow
 def test_snapshot_flushes():
     """A snapshot does not change when the power goes."""
 
@@ -283,6 +288,7 @@ def test_switch_to_write_through():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_erasure_coded_writes_stay_durable():
     """The setting has no effect on an erasure-coded volume."""
 
