@@ -6,7 +6,9 @@ import os
 import re
 from pathlib import Path
 
+import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 from tests import extended, forking, summary
 
 CHECKOUT = Path(__file__).resolve().parent
@@ -22,6 +24,10 @@ def checkout() -> Path:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "extended: a slow test that CI does not run; tests/extended.txt lists them")
     forking.install()
+    # Hypothesis would parse all our modules for constants, and any change to them would then change its examples.
+    providers.is_local_module_file = lambda _: False
+    if "SHEEPDOG_SOAK_MINUTES" not in os.environ:
+        hypothesis.settings.load_profile("ci")  # fixed examples, and no limits on time
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
