@@ -4,6 +4,9 @@ import os
 
 import pytest
 
+from sheepdog.testing.simulation import virtual_time
+
+from . import shortcuts
 from .real_stores import real_stores
 
 
@@ -11,6 +14,14 @@ from .real_stores import real_stores
 def default_setup(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests of this directory run what users run. ``Simulation`` itself defaults to the classic setup."""
     monkeypatch.setenv("SHEEPDOG_TEST_SETUP", os.environ.get("SHEEPDOG_TEST_SETUP", "init"))
+
+
+@pytest.fixture(autouse=True)
+def plain_run(monkeypatch):
+    """Simulations take the shortcuts. The fixture's value is the function that runs them without."""
+    plain = virtual_time.run
+    monkeypatch.setattr(virtual_time, "run", shortcuts.run)
+    return plain
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ seed that finds a bug becomes a test in ``test_rare_branches``.
 """
 
 import os
-from contextlib import nullcontext
 
 import pytest
 import trio
@@ -15,7 +14,7 @@ from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.recovery import lister
 from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
-from sheepdog.testing.simulation import SimulationFailed, cluster, simulate
+from sheepdog.testing.simulation import SimulationFailed, simulate, virtual_time
 from sheepdog.testing.simulation.workload import Workload
 
 from .cases import seeds, slow_except
@@ -317,7 +316,7 @@ def test_one_seed_one_history():
 
 
 @pytest.mark.slow
-def test_shortcuts_keep_the_history(monkeypatch):
+def test_shortcuts_keep_the_history(monkeypatch, plain_run):
     """The cheaper calls of trio and anyio leave the order of all tasks as it is."""
 
     async def scenario(simulation):
@@ -325,7 +324,7 @@ def test_shortcuts_keep_the_history(monkeypatch):
         return simulation.history, trio.current_time(), trio._core._run._r.random()
 
     history = simulate(1, scenario, setup="classic")
-    monkeypatch.setattr(cluster, "shortcuts", nullcontext)
+    monkeypatch.setattr(virtual_time, "run", plain_run)
 
     assert simulate(1, scenario, setup="classic") == history
 

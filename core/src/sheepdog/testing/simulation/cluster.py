@@ -52,10 +52,10 @@ from sheepdog.testing.fakes.cluster import MemoryCluster
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.fakes.transport import MemoryNetwork, Timers
 from sheepdog.testing.kits.store_tools import get
+from sheepdog.testing.simulation import virtual_time
 from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.testing.simulation.client import SimulatedClient
 from sheepdog.testing.simulation.networks import TwoNetworks
-from sheepdog.testing.simulation.shortcuts import shortcuts
 from sheepdog.testing.simulation.stores import SimulatedStore
 from sheepdog.testing.simulation.virtual_time import VirtualClock, VirtualTimers
 from sheepdog.wire.header import FLAG_WRITE, Request
@@ -99,10 +99,9 @@ def simulate(seed: int, scenario: Callable[[Simulation], Awaitable[T]], **option
             simulation.check()
         return result
 
-    clock = VirtualClock()
     try:
-        with raising_logged_bugs(), shortcuts(clock):
-            return trio.run(main, clock=clock)
+        with raising_logged_bugs():
+            return virtual_time.run(main)
     except Exception as error:
         raise SimulationFailed(f"seed {seed}: {_first_line(error)}") from error
     finally:

@@ -8,16 +8,22 @@ tasks in the same order without them.
 from __future__ import annotations
 
 import heapq
-from collections import UserDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
 from sheepdog.testing.fakes.transport import Timers
 
+T = TypeVar("T")
+
 FOREVER_S = 1e9
+
+
+def run(main: Callable[[], Awaitable[T]]) -> T:
+    """Runs the function under trio on a new ``VirtualClock``."""
+    return trio.run(main, clock=VirtualClock())
 
 
 class VirtualClock(trio.abc.Clock):
@@ -32,9 +38,6 @@ class VirtualClock(trio.abc.Clock):
 
     def start_clock(self) -> None:
         self._runner = trio._core._run.GLOBAL_RUN_CONTEXT.runner
-        hooks = self._runner.instruments
-        if isinstance(hooks, UserDict):  # trio looks for a hook several times in each turn, which a dict does faster
-            hooks.__class__ = type("Hooks", (type(hooks),), {"__slots__": (), "__contains__": hooks.data.__contains__})
 
     def current_time(self) -> float:
         return self.now

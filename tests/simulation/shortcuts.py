@@ -2,14 +2,15 @@
 
 Simulated nodes mostly sleep, read the clock and start short tasks. The general versions of these calls search for the
 event loop each time, and wrap each sleep and each task in a cancel scope. The versions here run the same tasks in the
-same order, so a seed has the same history with and without them.
+same order, so a seed has the same history with and without them. They replace functions of the two libraries and use
+their private parts, so they are not in ``sheepdog.testing``, which plugin authors run with other versions.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from math import inf
 from typing import Any
 
@@ -63,9 +64,9 @@ def _start_soon(
     group._nursery.start_soon(function, *args, name=name)
 
 
-@contextmanager
-def shortcuts(clock: VirtualClock) -> Iterator[None]:
-    """For one run of trio on that clock. No other event loop may run in the process meanwhile."""
+def run(main):
+    """Takes the place of ``virtual_time.run``. No other event loop may run in the process meanwhile."""
+    clock = VirtualClock()
     with ExitStack() as undo:
         for owner, name, replacement in (
             (trio, "sleep", _sleep),
@@ -78,4 +79,4 @@ def shortcuts(clock: VirtualClock) -> Iterator[None]:
             setattr(owner, name, replacement)
         undo.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(YOUNG_OBJECTS_MAX)
-        yield
+        return trio.run(main, clock=clock)
