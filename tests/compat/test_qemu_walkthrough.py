@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from qemu_client import NEW_VDI, QemuDisk, QemuError, Server
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1024 * 1024
 NO_VDI = 0x08
@@ -161,7 +161,6 @@ def test_vm_state(cluster: SheepCluster) -> None:
     assert cluster.dog("vdi", "read", "-s", "running", "machine").stdout == saved
 
 
-@pytest.mark.slow
 def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
     """300 MB written in order through one node are read through another, by both kinds of socket."""
     server = tcp(cluster, 0)
@@ -179,7 +178,6 @@ def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
     cluster.dog("vdi", "delete", "large")
 
 
-@pytest.mark.slow
 def test_large_objects(cluster: SheepCluster) -> None:
     """An image with objects of 128 MiB: more than 64 MiB are written and read in one request, and the
     copy that a write after a snapshot makes of a whole object comes from and goes to other nodes."""
@@ -200,7 +198,6 @@ def test_large_objects(cluster: SheepCluster) -> None:
         cluster.dog("vdi", "delete", name)
 
 
-@pytest.mark.slow
 def test_nodes_come_and_go(cluster: SheepCluster) -> None:
     """While an image is written its node's peers are killed and come back, then its own node: the client only
     waits, reconnects and sends again, and everything it was told is there."""

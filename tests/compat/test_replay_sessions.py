@@ -217,6 +217,7 @@ def test_recordings_are_there() -> None:
     assert {name: len(files) for name, files in SESSIONS.items()} == {"1n": 116, "3n": 101, "3v": 19}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "file"), [(name, file) for name, files in SESSIONS.items() for file in files])
 def test_answers_are_the_recorded_ones(replays: Callable[[str], Replay], name: str, file: str) -> None:
     """Every answer of the session equals the recorded one in all that can be equal."""

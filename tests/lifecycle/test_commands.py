@@ -23,7 +23,7 @@ from sheepdog_mirror.notes import Note
 
 from .machine import CREATE, MiB, stored_objects
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 class Operator:
@@ -163,7 +163,6 @@ def test_ages(dog, operators, place):
     assert "last good" not in health(dog)
 
 
-@pytest.mark.slow
 def test_against_cluster(dog, place):
     """It compares what it can, names deleted volumes, and fails where a snapshot is missing."""
     for name in "abc":
@@ -204,7 +203,6 @@ def test_interrupted_full_clone(dog, fault):
     assert "exists already" in dog(*clone, code=1).err
 
 
-@pytest.mark.slow
 def test_stream_restore(dog):
     """The volume keeps its labels and its discards. After a kill it is closed, and the rollback that is named helps."""
     dog.make("a", 1, 2)
@@ -249,7 +247,6 @@ def test_rollback_keeps_passphrases(dog, tmp_path):
     assert dog.values("a") == [1]
 
 
-@pytest.mark.slow
 def test_mirror_follows_names_and_sizes(operators):
     """After two volumes have changed places, one was rolled back to a smaller size, and the clock went back."""
     here, there = operators
@@ -271,7 +268,6 @@ def test_mirror_follows_names_and_sizes(operators):
     assert [there.values(name) for name in "ab"] == [[6, 4], [1, 2]]
 
 
-@pytest.mark.slow
 def test_promotion_during_a_run(operators):
     """It wins for a volume that is being sent and for an idle one. The third volume arrives."""
     here, there = operators

@@ -8,10 +8,12 @@ import socket
 import subprocess
 import threading
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import boto3
 import pytest
 from scenes import MiB, out, pattern, read, read_all, refused, write
+from thrift import dog_with_cheap_keys
 
 from sheepdog.client import admin
 from sheepdog.client.states import VolumeStates
@@ -130,10 +132,13 @@ def pieces(place):
 
 
 @pytest.mark.slow
-def test_killed_run(cluster, tmp_path):
-    """The same command goes on where a killed run was, at once, and leaves one snapshot of its own."""
+def test_killed_run_and_restoration(cluster, tmp_path):
+    """The same command goes on where a killed run was, at once, and leaves one snapshot of its own.
+
+    A volume whose restoration was killed opens for nobody, and the same command completes it.
+    """
     place = tmp_path / "backups"
-    make(cluster, "large", "256M", (1, 0, 128 * MiB))
+    make(cluster, "large", "72M", (1, 0, 64 * MiB))
     with metered(cluster.sheep[0], PART_BYTES) as (port, _):
         run = running_dog(port, "backup", "run", str(place), "large")
         wait_until(lambda: len(pieces(place)) > 1 or run.poll() is not None, "something to be saved")
@@ -143,35 +148,26 @@ def test_killed_run(cluster, tmp_path):
     assert refused(cluster, 5, "backup", "list", str(place), "large") == "There are no backups of large\n"
 
     saved = json.loads(out(cluster, "backup", "run", str(place), "large", "--json"))
-    assert saved["sent"] < (32 - there) * 4.1 * MiB
-    out(cluster, "backup", "restore", str(place), "large", "--as", "large2")
-    assert read_all(cluster, "large2") == read_all(cluster, "large")
+    assert saved["sent"] < (16 - there) * 4.1 * MiB
     assert len([vdi for vdi in vdis(cluster, name="large") if vdi["snapshot"]]) == 1
 
-
-@pytest.mark.slow
-def test_killed_restoration(cluster, tmp_path):
-    """A volume that is not complete opens for nobody, and the same command completes it."""
-    place = str(tmp_path / "backups")
-    make(cluster, "r", "128M", (1, 0, 96 * MiB))
-    begun = json.loads(out(cluster, "backup", "run", place, "r", "--json"))["id"]
+    restore = ("backup", "restore", str(place), "large", "--as", "half")
     with metered(cluster.sheep[0], 16 * MiB) as (port, spent):
-        run = running_dog(port, "backup", "restore", place, "r", "--as", "half")
+        run = running_dog(port, *restore)
         wait_until(lambda: spent.is_set() or run.poll() is not None, "a part to be sent")
         run.kill()
     assert run.wait() == -signal.SIGKILL
     why = refused(cluster, 1, "vdi", "read", "half")
-    assert f"half is being restored from backup {begun} of r in the place " in why
-    assert "so it was not saved" in refused(cluster, 1, "backup", "run", place, "half", "r")
-    assert "Resume that operation, or delete the incomplete volume" in refused(
-        cluster, 3, "backup", "restore", place, "r", "--as", "half"
-    )
-    out(cluster, "backup", "restore", place, "r", "--as", "half", "--at", begun)
-    assert read_all(cluster, "half") == read_all(cluster, "r")
+    assert f"half is being restored from backup {saved['id']} of large in the place " in why
+    assert "so it was not saved" in refused(cluster, 1, "backup", "run", str(place), "half", "large")
+    assert "Resume that operation, or delete the incomplete volume" in refused(cluster, 3, *restore)
+
+    out(cluster, *restore, "--at", saved["id"])
+    assert read_all(cluster, "half") == pattern(1, 64 * MiB) + bytes(8 * MiB)
 
 
 @pytest.mark.slow
-def test_lost_cluster(cluster, start_cluster, tmp_path):
+def test_lost_cluster(cluster, fresh_cluster, tmp_path):
     """All volumes of a place come back in a new cluster, as they were at a time, from encrypted backups."""
     place = str(tmp_path / "backups")
     secret = tmp_path / "passphrase"
@@ -180,13 +176,13 @@ def test_lost_cluster(cluster, start_cluster, tmp_path):
     names = [f"guest{number}" for number in range(5)]
     for number, name in enumerate(names):
         make(cluster, name, "16M", (number, 4 * MiB, MiB))
-    first = json.loads(out(cluster, "backup", "run", place, "guest*", "--json", *options))["id"]
+    first = json.loads(dog_with_cheap_keys(cluster, "backup", "run", place, "guest*", "--json", *options).stdout)["id"]
     write(cluster, "guest0", 0, pattern(9, MiB))
     out(cluster, "backup", "run", place, "guest*", *options)
     assert "There is no terminal to prompt for the passphrase" in refused(cluster, 64, "backup", "list", place)
     assert [vdi["name"] for vdi in json.loads(out(cluster, "backup", "list", place, "--json", *options))] == names
 
-    new = start_cluster(2, redundancy="2")
+    new = fresh_cluster(2, redundancy="2")
     new.format()
     out(new, "vdi", "create", "guest4", "4M")
     why = refused(new, 3, "backup", "restore", place, "--all", "--at", first, *options)
@@ -269,14 +265,15 @@ def test_every_kind_of_volume(cluster, tmp_path):
     place = str(tmp_path / "backups")
     secret = tmp_path / "passphrase"
     secret.write_text("correct horse\n")
-    data = pattern(5, 20 * MiB)
+    data = pattern(5, 14 * MiB)
     kinds = {
         "locked": ["--encrypted", "--passphrase-file", str(secret)],
         "strips": ["-c", "2:1"],
         "coarse": ["-z", "24"],
     }
     for name, options in kinds.items():
-        cluster.dog("vdi", "create", *options, name, "64M")
+        create = partial(dog_with_cheap_keys, cluster) if name == "locked" else cluster.dog
+        create("vdi", "create", *options, name, "36M")
         key = options[1:] if name == "locked" else []
         out(cluster, "vdi", "write", *key, name, "3M", input=data)
     out(cluster, "backup", "run", place, *kinds)
@@ -285,7 +282,7 @@ def test_every_kind_of_volume(cluster, tmp_path):
         copy = f"{name}2"
         out(cluster, "backup", "restore", place, name, "--as", copy)
         key = options[1:] if name == "locked" else []
-        assert cluster.dog("vdi", "read", *key, copy).stdout == bytes(3 * MiB) + data + bytes(41 * MiB)
+        assert cluster.dog("vdi", "read", *key, copy).stdout == bytes(3 * MiB) + data + bytes(19 * MiB)
         before, after = (vdis(cluster, name=one, snapshot=False)[0] for one in (name, copy))
         assert before["used"] + before["shared"] == after["used"]
         for field in ("size", "redundancy", "block_size_shift", "encrypted"):

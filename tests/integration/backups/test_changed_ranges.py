@@ -5,6 +5,7 @@ from contextlib import closing, suppress
 
 import pytest
 from scenes import MiB, out, pattern, read_all, volume, write
+from thrift import dog_with_cheap_keys
 
 from sheepdog.client.changed_ranges import changed_ranges
 from sheepdog.client.states import VolumeStates
@@ -225,11 +226,13 @@ def test_encrypted_volume_and_repository(cluster, second, tmp_path):
     secret, place = ("--passphrase-file", str(tmp_path / "key")), str(tmp_path / "backups")
 
     def run():
-        saved = json.loads(out(cluster, "backup", "run", place, "vm", "--snapshots", "--json", *secret))
+        done = dog_with_cheap_keys(cluster, "backup", "run", place, "vm", "--snapshots", "--json", *secret)
+        assert done.stderr == b""
+        saved = json.loads(done.stdout)
         sent = json.loads(out(cluster, "vdi", "mirror", "run", "vm", "--to", second.address(), "-c", "1", "--json"))
         return saved["read"], saved["sent"], sent["sent"]
 
-    cluster.dog("vdi", "create", "--encrypted", "vm", "8M", *secret)
+    dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", "vm", "8M", *secret)
     cluster.dog("vdi", "write", "vm", *secret, input=pattern(1, 8 * MiB))
     run()
     out(cluster, "vdi", "snapshot", "-s", "before", "vm")

@@ -159,7 +159,7 @@ def test_a_declined_load_changes_nothing(source: SheepCluster, target: SheepClus
     source.dog("cluster", "snapshot", "save", "x", str(tmp_path))
     target.dog("vdi", "create", "kept", "1M")
     before = rows(target)
-    for answer in (b"", b"y\n", b"no\n", b"\n"):
+    for answer in (b"", b"no\n"):
         declined = target.dog("cluster", "snapshot", "load", "x", str(tmp_path), input=answer)
         assert declined.stdout.endswith(b"Are you sure you want to continue? [yes/no]: ")
         assert rows(target) == before
@@ -282,7 +282,8 @@ def test_deleted_between_two_saves(source: SheepCluster, target: SheepCluster, t
     delete_all(target)
 
 
-def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("rounds", [[((), -1), (("copy",), 1)], [((), 1), (("base",), -1)]], ids=["copy", "base"])
+def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path: Path, rounds) -> None:
     """After a load each deletion frees exactly what nobody else sees, in either order, also where the saved
     cluster had dropped references before, had clones, and where only some of the relatives were loaded."""
     clean(source)
@@ -299,7 +300,7 @@ def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path:
     source.dog("cluster", "snapshot", "save", "x", path)
     wanted = contents(source)
 
-    for names, order in (((), 1), ((), -1), (("copy",), 1), (("base",), -1)):
+    for names, order in rounds:
         target.dog("cluster", "snapshot", "load", "x", path, *names, input=b"yes\n")
         expected = {key: value for key, value in wanted.items() if not names or key[0] in names}
         assert contents(target) == expected

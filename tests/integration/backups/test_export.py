@@ -18,7 +18,7 @@ from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog_cli.dog import classic
 from sheepdog_cli.dog.vdi import exporting as vdi_export
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 needs_qemu = pytest.mark.usefixtures("qemu")
 SIZE = 30 * MiB
@@ -79,7 +79,6 @@ def test_raw(cluster, tmp_path):
     assert snapshots(cluster) == []
 
 
-@pytest.mark.slow
 @needs_qemu
 @pytest.mark.parametrize(
     ("ending", "kind"), [("qcow2", "qcow2"), ("vmdk", "vmdk"), ("vhdx", "vhdx"), ("vdi", "vdi"), ("vhd", "vpc")]
@@ -100,7 +99,6 @@ def test_formats_of_qemu(cluster, tmp_path, ending, kind):
     assert path.stat().st_blocks * 512 <= 16 * MiB
 
 
-@pytest.mark.slow
 def test_encrypted(cluster, tmp_path):
     """The image has what is in the vdi."""
     secret = tmp_path / "secret"
@@ -116,13 +114,12 @@ def test_encrypted(cluster, tmp_path):
     assert snapshots(cluster) == []
 
 
-@pytest.mark.slow
 def test_one_moment(cluster, tmp_path):
     """Whoever writes meanwhile: the image has nothing without what was written before it."""
     volumes = ClusterVolumes(cluster.address(1), user="a guest")
-    volumes.create("busy", 400 * MiB)
+    volumes.create("busy", 100 * MiB)
     guest = volumes.open("busy")
-    for at in range(0, 400 * MiB, 4 * MiB):
+    for at in range(0, 100 * MiB, 4 * MiB):
         guest.write(at, bytes(8) + b"x")
     cluster.dog("vdi", "snapshot", "-s", "before", "busy")
     done = threading.Event()
@@ -131,7 +128,7 @@ def test_one_moment(cluster, tmp_path):
         number = 0
         while not done.is_set():
             number += 1
-            for at in (396 * MiB, 200 * MiB, 0):  # what is read first is written last
+            for at in (96 * MiB, 48 * MiB, 0):  # what is read first is written last
                 guest.write(at, number.to_bytes(8, "little"))
 
     worker = threading.Thread(target=work)
@@ -147,11 +144,11 @@ def test_one_moment(cluster, tmp_path):
 
     with (tmp_path / "disk").open("rb") as file:
         last, middle, first = (
-            int.from_bytes(os.pread(file.fileno(), 8, at), "little") for at in (396 * MiB, 200 * MiB, 0)
+            int.from_bytes(os.pread(file.fileno(), 8, at), "little") for at in (96 * MiB, 48 * MiB, 0)
         )
     assert last >= middle >= first >= last - 1
     with (tmp_path / "old").open("rb") as file:
-        assert os.pread(file.fileno(), 9, 396 * MiB) == bytes(8) + b"x"
+        assert os.pread(file.fileno(), 9, 96 * MiB) == bytes(8) + b"x"
     assert snapshots(cluster) == ["before"]
     cluster.dog("vdi", "delete", "-s", "before", "busy")
 
@@ -176,7 +173,6 @@ def test_files_that_exist(cluster, tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["disk.img", "link"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("loop_devices", "qemu")
 @pytest.mark.parametrize("name", ["disk.img", "disk.qcow2"])
 def test_full_disk(cluster, tmp_path, name):
@@ -194,7 +190,6 @@ def test_full_disk(cluster, tmp_path, name):
     assert snapshots(cluster) == []
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("loop_devices")
 def test_devices(cluster, tmp_path):
     """A disk gets the vdi, with zeros where it had something else."""
@@ -214,7 +209,6 @@ def test_devices(cluster, tmp_path):
     assert cluster.dog("vdi", "export", "from-device", "-").stdout == image.read_bytes()
 
 
-@pytest.mark.slow
 def test_interrupted(cluster, tmp_path):
     """Ctrl-C leaves neither a file nor a snapshot."""
     cluster.dog("vdi", "import", "-", "large", input=pattern(1, 64 * MiB))
@@ -228,7 +222,6 @@ def test_interrupted(cluster, tmp_path):
     dog.communicate()
 
 
-@pytest.mark.slow
 def test_killed(cluster, tmp_path, monkeypatch):
     """What a killed dog left is cleared away by the next export."""
     cluster.dog("vdi", "import", "-", "k", input=pattern(1, 64 * MiB))
@@ -250,7 +243,6 @@ def test_killed(cluster, tmp_path, monkeypatch):
     assert os.listdir(tmp_path) == ["k.img"]
 
 
-@pytest.mark.slow
 def test_its_sheep_dies(fresh_cluster):
     """The export goes on through another one."""
     cluster = fresh_cluster(3, redundancy="2")

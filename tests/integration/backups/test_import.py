@@ -105,6 +105,7 @@ def packed(name: str) -> bytes:
     return PACKERS[name](DISK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PACKERS)
 def test_raw(cluster, tmp_path, name):
     """A file that is the disk, or has it compressed, whatever its name is; holes need no space."""
@@ -135,6 +136,7 @@ def test_formats_of_qemu(cluster, raw, tmp_path, kind):
         assert read_all(cluster, f"{kind}-piped") == DISK
 
 
+@pytest.mark.slow
 def test_pipes(cluster, raw):
     """A vdi grows with what comes; the end of a disk is that of a sector. A file on stdin is a file."""
     odd = pattern(1, 9 * MiB + 5)
@@ -191,6 +193,7 @@ def test_what_is_no_image(cluster, raw, tmp_path):
     assert "Specify a name for the new VDI" in refused(cluster, 64, str(raw))
 
 
+@pytest.mark.slow
 @needs_qemu
 def test_images_that_need_others(cluster, raw, tmp_path):
     """Other files are read only if that is wanted: they may be none of the business of whoever made the image."""
@@ -208,6 +211,7 @@ def test_images_that_need_others(cluster, raw, tmp_path):
         assert read_all(cluster, path.name) == DISK
 
 
+@pytest.mark.slow
 @needs_qemu
 @pytest.mark.parametrize("kind", ["qcow2", "vmdk", "vhdx", "vdi"])
 def test_half_a_download(cluster, raw, tmp_path, kind):
@@ -220,6 +224,7 @@ def test_half_a_download(cluster, raw, tmp_path, kind):
     assert "part of it" in said or "incomplete" in said or "truncated" in said
 
 
+@pytest.mark.slow
 def test_without_qemu(cluster, tmp_path, monkeypatch):
     """It is said what is missing, and who brings it."""
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -229,6 +234,7 @@ def test_without_qemu(cluster, tmp_path, monkeypatch):
     assert "qemu-img, which is not installed here: apt-get install qemu-utils" in refused(cluster, 1, str(path), "x")
 
 
+@pytest.mark.slow
 def test_names_that_are_taken(cluster, raw):
     """Nothing happens to the vdi."""
     cluster.dog("vdi", "create", "taken", "4M")
@@ -271,6 +277,7 @@ def test_password_stays_with_its_server():
     assert ["Authorization" in headers for headers in other.headers] == [False]
 
 
+@pytest.mark.slow
 @needs_qemu
 def test_no_other_file_is_opened(cluster, tmp_path):
     """QEMU does not even open what an image names, such as a FIFO on which it would wait for ever."""
@@ -400,13 +407,13 @@ def test_its_sheep_dies(fresh_cluster):
     """The import goes on through another one, also in a cluster with locks."""
     cluster = fresh_cluster(3, redundancy="2")
     cluster.format("-l")
-    content = pattern(3, 160 * MiB)
-    dog = start(cluster, "vdi", "import", "-", "v")
-    dog.stdin.write(content[: 90 * MiB])
+    content = pattern(3, 40 * MiB)
+    dog = start(cluster, "vdi", "import", "-z", "20", "-", "v")  # it reads 16 objects ahead of its writes
+    dog.stdin.write(content[: 23 * MiB])
     dog.stdin.flush()
     wait_until(lambda: b" v " in cluster.dog("vdi", "list", node=1).stdout, "the vdi")
     cluster.kill(0)
-    output, errors = dog.communicate(content[90 * MiB :], timeout=90)
+    output, errors = dog.communicate(content[23 * MiB :], timeout=90)
 
     assert (dog.returncode, output, errors) == (0, b"", b"")
     cluster.wait_recovered()

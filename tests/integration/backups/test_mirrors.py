@@ -100,9 +100,10 @@ def test_interruptions(sites):
     """A sheep dies and a run is killed in the middle; a state that is half there is never what a copy becomes, and the
     next run goes on. When the first cluster is gone, its volumes are in the second as they were last."""
     here, there = sites
-    make(here, "v", "256M", (1, 0, 64 * MiB))
+    out(here, "vdi", "create", "-z", "20", "v", "64M")
+    write(here, "v", 0, pattern(1, 16 * MiB))
     mirror(here, there, "v")
-    write(here, "v", 0, pattern(2, 192 * MiB))
+    write(here, "v", 0, pattern(2, 48 * MiB))
     states = VolumeStates(there.address())
     words = ("vdi", "mirror", "run", "v", "--to", there.address(), "-a", here.address())
     run = subprocess.Popen([sys.executable, "-c", STOPPING_DOG, *words], stdin=subprocess.DEVNULL)
@@ -115,11 +116,11 @@ def test_interruptions(sites):
     assert run.wait() == -signal.SIGKILL
     (copy,) = json.loads(out(there, "vdi", "mirror", "list", "--json"))
     assert copy["arriving"]
-    assert read(there, "v", 0, 64 * MiB, tag=copy["snapshot"]) == pattern(1, 64 * MiB)
+    assert read(there, "v", 0, 16 * MiB, tag=copy["snapshot"]) == pattern(1, 16 * MiB)
 
-    write(here, "v", 0, pattern(3, MiB), node=1)
+    write(here, "v", 0, pattern(3, MiB // 4), node=1)
     sent = mirror(here, there, "v")["sent"]
-    assert sent < 180 * MiB
+    assert sent < 45 * MiB
     there.kill(1)
     content = read_all(here, "v", node=1)
     for index in (1, 2):

@@ -8,7 +8,7 @@ import pytest
 from sheepdog.client.management import Client, NotPermitted, Retention, Scope
 from sheepdog.model.attachments import Attachments
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NQN = "nqn.2014-08.org.example:host1"
 ATTACHED = {

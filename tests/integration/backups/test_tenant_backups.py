@@ -7,7 +7,7 @@ from scenes import MiB, out, refused
 
 from sheepdog.client.management import Client, NotPermitted, Scope
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +49,6 @@ def test_a_restore(cluster, parties, tmp_path):
         tenant.delete_snapshot(("copy", "theirs"))
 
 
-@pytest.mark.slow
 def test_a_mirror(cluster, parties, fresh_cluster):
     """After the promotion, the copy counts against the tenant's quota, and its labels are the tenant's."""
     parties[1].create_volume("mirrored", MiB, labels={"own": "1"})

@@ -20,7 +20,7 @@ from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NORMAL, SHARED = 0, 1
 TGT = 0x0020
@@ -84,7 +84,6 @@ def target(cluster: SheepCluster, node: int) -> Iterator[Callable[..., int]]:
         yield lambda opcode, **fields: connection.request(opcode, flags=TGT, **fields).result
 
 
-@pytest.mark.slow
 def test_exclusive(cluster: SheepCluster) -> None:
     """The owner is listed through every node; nobody else gets the vdi, of either kind, through any node, until
     it is released; a second release is harmless."""
@@ -143,7 +142,6 @@ def guest(cluster: SheepCluster, node: int, name: str) -> Iterator[NbdClient]:
         disk.close()
 
 
-@pytest.mark.slow
 def test_guest_that_ends(cluster: SheepCluster) -> None:
     """The lock of a guest ends with the guest, however it ends, and with its sheep, stopped in order or killed: who
     opens the volume next gets it, through the sheep that was started again too."""
@@ -170,7 +168,6 @@ def test_guest_that_ends(cluster: SheepCluster) -> None:
         wait_until(lambda: listed(cluster) == "", "the lock of the third guest to go")
 
 
-@pytest.mark.slow
 def test_shared(cluster: SheepCluster) -> None:
     """The first is "modified", the next "invalidated" until it has read the inode again; until then all it asks
     for with the flag of a target fails with 0x1d; then both are "shared", and whoever comes then is "shared", too. A
@@ -217,7 +214,6 @@ def test_shared(cluster: SheepCluster) -> None:
     assert lock(cluster, 1, "mp") == 0
 
 
-@pytest.mark.slow
 def test_unlock_messages(cluster: SheepCluster) -> None:
     """What is not locked or does not exist; exit 1, nothing on stdout."""
     cluster.dog("vdi", "create", "v", "2M")
@@ -258,7 +254,6 @@ def test_snapshot_of_a_locked_vdi(cluster: SheepCluster) -> None:
     assert lock(cluster, 1, "v") == 0
 
 
-@pytest.mark.slow
 def test_joiner_and_restart(cluster: SheepCluster) -> None:
     """A node that comes back knows all locks; after a restart of everything there are none."""
     for name in ("one", "two"):
@@ -317,7 +312,6 @@ def test_deletion(cluster: SheepCluster) -> None:
     assert "port" not in cluster.dog("vdi", "lock", "list").stdout.decode() or rows(cluster)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_many_locks(cluster: SheepCluster) -> None:
     """A list of more vdis and locks than one answer's first room has (512 states) is complete."""
@@ -335,7 +329,6 @@ def test_many_locks(cluster: SheepCluster) -> None:
     assert {one["name"] for one in document} == {f"n{number:03d}" for number in range(count)}
 
 
-@pytest.mark.slow
 def test_guest_of_a_sheep_that_stood_still(cluster: SheepCluster) -> None:
     """A sheep stands still until it is counted out, with a guest's volume open. If nobody else opens the volume the
     guest goes on. Otherwise the guest gets errors, and nothing that it had under way is written."""

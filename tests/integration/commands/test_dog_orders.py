@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 import cbor2
 import pytest
 from scenes import MiB, rows, stored, vid_of_name, wait_stored, write
+from thrift import wait_patiently
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data, vid_of
@@ -165,9 +166,9 @@ def test_alter_copy_during_a_snapshot(cluster: SheepCluster) -> None:
     assert [(row[0], row[8], row[9]) for row in rows(cluster, "copied")] == [("s", "2", "daily"), ("=", "2", "")]
 
 
-def test_an_interrupted_deletion(start_cluster: Callable[..., SheepCluster]) -> None:
+def test_an_interrupted_deletion(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Ctrl-C, and the death of the sheep that was asked, end no deletion: the volume is gone, and so is its data."""
-    cluster = start_cluster(3, store="plain", redundancy="2")
+    cluster = fresh_cluster(3, store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "-P", "big", "100M")
     cluster.dog("vdi", "create", "small", "1M")
@@ -192,9 +193,9 @@ def test_an_interrupted_deletion(start_cluster: Callable[..., SheepCluster]) -> 
     cluster.dog("vdi", "create", "big", "2M")
     assert cluster.dog("vdi", "read", "big", "0", "4").stdout == bytes(4)
     cluster.kill(2)
-    wait_until(lambda: not left(), "the rest to go", timeout_s=90)
+    wait_patiently(lambda: not left(), "the rest to go", timeout_s=90)
     cluster.restart(2)
-    wait_until(lambda: not left(), "what the dead sheep had to go", timeout_s=90)
+    wait_patiently(lambda: not left(), "what the dead sheep had to go", timeout_s=90)
     assert cluster.dog("vdi", "read", "small", "0", "5").stdout == b"stays"
 
 

@@ -13,7 +13,7 @@ from sheepdog.testing.processes.sheep import run_python
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog_cli.dog.terminal import cells
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

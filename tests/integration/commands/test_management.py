@@ -40,7 +40,6 @@ def nbd(cluster, name):
     return closing(client)
 
 
-@pytest.mark.slow
 def test_data_follows_the_calls(cluster, client):
     """A clone outlives its snapshot and volume with their data, and a volume in use is protected."""
     volume = client.create_volume("data", 16 * MiB, redundancy="2:1")
@@ -61,9 +60,9 @@ def test_data_follows_the_calls(cluster, client):
         assert disk.read(5 * MiB, 4096) == b"x" * 4096
 
 
-@pytest.mark.slow
-def test_encryption(cluster, client, tmp_path):
+def test_encryption(cluster, client, tmp_path, monkeypatch):
     """Sizes are the guest's, dog opens the volume with the passphrase, and a repeated call checks the passphrase."""
+    monkeypatch.setattr("sheepdog.encryption.keyslots.ARGON2_KIB", 1024)  # saves CPU time
     (secret := tmp_path / "secret").write_text("open sesame")
     volume = client.create_volume("vault", 8 * MiB, passphrase=b"open sesame")
     assert client.create_volume("vault", 8 * MiB, passphrase=b"open sesame") == volume

@@ -70,6 +70,7 @@ def host():
             made.stop()
 
 
+@pytest.mark.slow
 def test_examples(host, capsys):
     """Each example runs as it is written, and dog sees what they have made."""
     host.run_examples("management-api.md")
@@ -97,6 +98,7 @@ def test_the_guide_names_only_exported_errors():
     assert {"VdiNotFound", "Changed"} <= set(re.findall(r"`([A-Z]\w+)`", table)) <= set(management.__all__)
 
 
+@pytest.mark.slow
 def test_a_text_is_never_a_list_of_characters(host):
     """One name stands for a list of one, and a text in place of a mapping or a snapshot is explained."""
     with Client(host.socket) as cluster:

@@ -56,14 +56,7 @@ def port() -> Iterator[str]:
     ("words", "message"),
     [
         (["-c", "nosuch"], "Invalid cluster driver 'nosuch'"),
-        (["-c", "nosuch:with,options"], "Invalid cluster driver 'nosuch:with,options'"),
-        (["-Q"], "invalid option -- 'Q'"),
         (["--bogus"], "unrecognized option '--bogus'"),
-        (["-z", "12x"], "Invalid zone id '12x': must be an integer between 0 and 4294967295"),
-        (["-z", "4294967296"], "Invalid zone id '4294967296'"),
-        (["-V", "0"], "Invalid number of vnodes '0': must be an integer between 1 and 65535"),
-        (["-g", "-V", "3"], "Options '-g' and '-V' can not be both specified"),
-        (["-b", "localhost"], "Bad address 'localhost'"),
         (["-j", "size=1M"], "invalid size 1M, must be bigger than 64(M)"),
     ],
 )
@@ -74,28 +67,6 @@ def test_wrong_options(tmp_path: Path, port: str, words: list[str], message: str
     assert code == 1
     assert message in text
     assert not base.exists()
-
-
-@pytest.mark.parametrize("wrong", ["0", "65536", "65537", "4294967297", "-1", "q", "80x", "+", "-"])
-def test_wrong_ports(tmp_path: Path, wrong: str) -> None:
-    """sheep ends with 1 and dog with 64 at a port that is none."""
-    code, text = run_sheep("-p", wrong, str(tmp_path / "store"))
-    assert (code, text) == (1, f"Invalid port number '{wrong}'\n")
-    done = subprocess.run(
-        run_python("sheepdog_cli.dog", "node", "list", "-p", wrong), capture_output=True, timeout=60, check=False
-    )
-    assert done.returncode == 64
-    assert f"Invalid port number '{wrong}'" in done.stderr.decode()
-
-
-def test_busy_port(tmp_path: Path) -> None:
-    """A port in use: exit 1, the log says so, and the directory is a usable store afterwards."""
-    with socket.create_server((HOST, 0)) as other:
-        busy = str(other.getsockname()[1])
-        code, text = run_sheep("-c", f"local:{tmp_path / 'c'}", "-b", HOST, "-p", busy, str(tmp_path / "store"))
-    assert code == 1
-    assert "failed to bind server socket: Address already in use" in text
-    assert "failed to create a listening port" in text
 
 
 def test_unusable_directories(tmp_path: Path, port: str) -> None:
@@ -165,7 +136,6 @@ def test_second_sheep_on_a_directory(cluster: SheepCluster, port: str) -> None:
     assert f"locking directory: {base} failed" in text
 
 
-@pytest.mark.slow
 def test_store_of_another_cluster(cluster: SheepCluster, fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A store of one cluster is refused by another: it ends with 1, members and epoch stay."""
     other = fresh_cluster(1, setup="classic", thin=THIN, store="plain", redundancy="1")

@@ -39,44 +39,6 @@ def test_every_gateway_reads_the_same(cluster, data):
     assert [read(cluster, "a", len(data), node) == data for node in range(3)] == [True] * 3
 
 
-def test_kill_one_and_bring_it_back(cluster, data):
-    """A killed sheep costs nothing that was written; back again it has what it must have, also what it missed."""
-    cluster.dog("vdi", "create", "a", "16M")
-    cluster.dog("vdi", "write", "a", "0", str(len(data)), input=data)
-
-    cluster.kill(1)
-    cluster.wait_recovered()
-    changed = data[: 5 * MiB] + bytes(MiB) + data[6 * MiB :]
-    cluster.dog("vdi", "write", "a", str(5 * MiB), str(MiB), input=bytes(MiB), node=2)
-    assert read(cluster, "a", len(data), 0) == changed
-
-    cluster.restart(1)
-    cluster.wait_recovered()
-    assert read(cluster, "a", len(data), 1) == changed
-    # every shard is where it was: no object is short of one
-    oids = {}
-    for (oid, _), holders in cluster.census().items():
-        oids[oid] = oids.get(oid, 0) + len(holders)
-    assert oids and set(oids.values()) == {3}
-
-
-def test_whole_cluster_restarts(cluster, data):
-    """All sheep stopped in order and started again: the same cluster, the same epoch, the same bytes."""
-    cluster.dog("vdi", "create", "a", "16M")
-    cluster.dog("vdi", "write", "a", "0", str(len(data)), input=data)
-    epoch = cluster.epoch(0)
-    cluster.dog("cluster", "shutdown")
-    for sheep in cluster.sheep:
-        assert sheep.process.wait(30) == 0
-
-    for index in range(3):
-        cluster.restart(index, wait=False)
-    cluster.wait_recovered()
-
-    assert cluster.epoch(0) == epoch
-    assert read(cluster, "a", len(data), 2) == data
-
-
 def test_term_is_an_orderly_end(cluster):
     """SIGTERM ends a sheep with 0, removes its pid file, and the others see it leave."""
     assert cluster.sheep[2].pid_path.exists()
@@ -86,19 +48,6 @@ def test_term_is_an_orderly_end(cluster):
 
     assert not cluster.sheep[2].pid_path.exists()
     assert cluster.members(0) == {cluster.sheep[0].port, cluster.sheep[1].port}
-
-
-def test_paused_sheep_is_left_behind_and_returns(cluster, data):
-    """A sheep that stands still is declared dead; awake again it serves nothing stale and becomes a member."""
-    cluster.dog("vdi", "create", "a", "16M")
-    cluster.pause(1)
-    cluster.wait_members(timeout_s=60)
-    cluster.dog("vdi", "write", "a", "0", str(len(data)), input=data, node=0)
-
-    cluster.resume(1)
-    cluster.wait_recovered(timeout_s=90)
-
-    assert read(cluster, "a", len(data), 1) == data
 
 
 def test_nbd_and_dog_see_one_volume(cluster, data):

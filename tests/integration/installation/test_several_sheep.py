@@ -92,7 +92,10 @@ def family(tmp_path: Path) -> Iterator[Family]:
 
 
 def test_guests_are_dealt_out(family: Family) -> None:
-    """All listen at one port, and each guest sees the same disk, whichever sheep serves it."""
+    """All listen at one port, and each guest sees the same disk, whichever sheep serves it.
+
+    After a shutdown of the cluster, no sheep is started again.
+    """
     family.dog("vdi", "create", "disk", "16M")
     assert len(family.processes()) == family.members() == COUNT
     for number in range(24):
@@ -106,7 +109,11 @@ def test_guests_are_dealt_out(family: Family) -> None:
     assert sum(served) == 24
     assert sum(count > 0 for count in served) > 1, served
 
+    family.dog("cluster", "shutdown")
+    wait_until(lambda: not family.pid_path.exists(), "the end of all sheep")
 
+
+@pytest.mark.slow
 def test_one_that_dies_comes_back(family: Family) -> None:
     """The others stay, and the log says what happened. SIGTERM ends all in order."""
     first, *others = family.processes()
@@ -130,12 +137,7 @@ def test_one_that_dies_comes_back(family: Family) -> None:
     assert all(log.rstrip().endswith("shutdown") for log in family.logs())
 
 
-def test_shutdown_of_the_cluster(family: Family) -> None:
-    """Who ended in order is not started again."""
-    family.dog("cluster", "shutdown")
-    wait_until(lambda: not family.pid_path.exists(), "the end of all sheep")
-
-
+@pytest.mark.slow
 def test_nobody_is_left(family: Family) -> None:
     """Even when the command was killed, its sheep end in order."""
     sheep = family.processes()
@@ -187,6 +189,7 @@ def test_one_that_cannot_start(tmp_path: Path) -> None:
             wait_until(lambda: not family.pid_path.exists(), "the end of all")
 
 
+@pytest.mark.slow
 def test_none_can_start(tmp_path: Path) -> None:
     """That is said at once."""
     with ports_in_a_row(COUNT) as port, ports_in_a_row(1) as nbd_port:
@@ -202,6 +205,7 @@ def test_none_can_start(tmp_path: Path) -> None:
         assert time.monotonic() - begin < 30
 
 
+@pytest.mark.slow
 def test_service_manager(tmp_path: Path) -> None:
     """It hears when all serve, and that they stop; from the one process that it started."""
     with (

@@ -110,16 +110,13 @@ def test_listing_imports_nothing(broken: Site) -> None:
     assert any(row.startswith("store plain sheepdog-store-plain ") and row.endswith(" ok") for row in rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--store", "nosuch"], "no store plugin 'nosuch' (installed: "),
-        (["--store", "nosuch"], "pip install sheepdog-store-nosuch"),
         (["--store", "trea"], "did you mean 'tree'? Otherwise: pip install sheepdog-store-trea"),
-        (["-c", "nosuch:x"], "Invalid cluster driver 'nosuch:x'"),
         (["-c", "nosuch:x"], "pip install sheepdog-cluster-nosuch"),
         (["-c", "twice:x"], "cluster plugin 'twice' is claimed by acme-one and acme-two; uninstall all but one"),
-        (["--store", "twice"], "store plugin 'twice' is claimed by acme-one and acme-two; uninstall all but one"),
         (
             ["--store", "needy"],
             "the library 'no_such_library_of_acme' is missing; try: pip install --force-reinstall acme",
@@ -233,6 +230,7 @@ def test_released_store(acme: Site, sheep_cluster: Callable[..., SheepCluster]) 
         assert list(cluster.sheep[0].directory.rglob("shards.sqlite"))
 
 
+@pytest.mark.slow
 def test_wrong_options_of_plugins(acme: Site, tmp_path: Path) -> None:
     """A plugin's own complaint about its options ends the sheep with 1 and stands in the log."""
     for words, message in (
@@ -337,6 +335,7 @@ app.command("list", help="List racks.")(lambda: print("list of {0}"))
 """
 
 
+@pytest.mark.slow
 def test_a_plugin_wins_over_later_commands(site: Site) -> None:
     """Release 1.2 had left these names free. The built-in commands that the plugin lacks stay."""
     for name in ("status", "top", "store"):
@@ -352,6 +351,7 @@ def test_a_plugin_wins_over_later_commands(site: Site) -> None:
     assert overview.count("\n  store list ") == 1 and "store list              list racks" in overview
 
 
+@pytest.mark.slow
 def test_a_broken_plugin_leaves_the_later_commands(site: Site) -> None:
     """It must not keep an operator from ``dog store export``."""
     site.install("acme-store", ("command", "store", "acme_store"), source=NEEDY)

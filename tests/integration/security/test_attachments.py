@@ -17,7 +17,7 @@ from sheepdog.model.settings import ATTACHED, Change
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.services import missing_service
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 HERE, OTHER, THIRD = "127.0.0.1", "192.0.2.7", "2001:db8::7"  # the last two are only names in attachments
@@ -54,7 +54,6 @@ def listed(cluster, *name):
     return json.loads(cluster.dog("vdi", "attachments", "--json", *name).stdout)
 
 
-@pytest.mark.slow
 def test_front_ends(cluster, call):
     """Open clients of every front end lose and regain write access, and can read all the time."""
     cluster.dog("vdi", "create", "disk", "8M")
@@ -137,7 +136,6 @@ def test_vm_list(cluster):
     }  # fmt: skip
 
 
-@pytest.mark.slow
 def test_commands(cluster):
     """The listings show the modes, and wrong use gets the cause and the way out."""
     dog = cluster.dog
@@ -168,7 +166,6 @@ def test_commands(cluster):
     assert dog("vdi", "unrestrict", "a b").stdout == b"a b is unrestricted: every host can write to it\n"
 
 
-@pytest.mark.slow
 def test_volume_operations(cluster, fresh_cluster, tmp_path):
     """Attachments stay with the volume, go when it is deleted, and reach no clone, backup or mirror."""
     dog = cluster.dog
@@ -216,7 +213,6 @@ def test_volume_operations(cluster, fresh_cluster, tmp_path):
     assert writable("second")
 
 
-@pytest.mark.slow
 def test_a_frozen_host_is_fenced(fresh_cluster):
     """A stopped sheep wakes up with a write in its socket. Neither that nor a restart of all hosts lets it write."""
     if (reason := network.why_not()) is not None:

@@ -6,14 +6,16 @@ import shutil
 import subprocess
 import textwrap
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
+from thrift import dog_with_cheap_keys
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.server import missing_service
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 HEADER = 4 * MiB
@@ -106,7 +108,6 @@ def test_guests_see_what_disks_do_not(cluster, tmp_path, secret):
     assert image.read_bytes()[: 48 * MiB] == plain
 
 
-@pytest.mark.slow
 def test_images_without_a_key(cluster, tmp_path, secret):
     """The volume as it is stored can be saved and written back by somebody who has no key; zeros stay holes. What the
     manual says makes a plain disk of it without Sheepdog."""
@@ -133,7 +134,6 @@ def test_images_without_a_key(cluster, tmp_path, secret):
         assert client.read(12 * MiB, 9) == b"some data"
 
 
-@pytest.mark.slow
 def test_disks_of_cryptsetup(cluster, tmp_path, secret):
     """A disk that cryptsetup made is served once it is marked."""
     image = tmp_path / "disk"
@@ -154,7 +154,6 @@ def test_disks_of_cryptsetup(cluster, tmp_path, secret):
     assert image.read_bytes()[1000 : 1000 + len(PATTERN)] == PATTERN
 
 
-@pytest.mark.slow
 def test_snapshots_and_sizes(cluster, tmp_path, secret):
     """Snapshots, clones, rollback, backups, growth and saved clusters of an encrypted volume need no key."""
     dog = cluster.dog
@@ -162,7 +161,7 @@ def test_snapshots_and_sizes(cluster, tmp_path, secret):
     def content(name, *words):
         return dog("vdi", "read", name, "0", "4", *words, *secret).stdout
 
-    dog("vdi", "create", "--encrypted", "family", "16M", *secret)
+    dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", "family", "16M", *secret)
     dog("vdi", "write", "family", *secret, input=b"old.")
     dog("vdi", "snapshot", "-s", "first", "family")
     dog("vdi", "write", "family", *secret, input=b"new.")
@@ -188,7 +187,6 @@ def test_snapshots_and_sizes(cluster, tmp_path, secret):
     assert b"would overwrite its keys" in dog("benchmark", "io", "-f", "child", check=False).stderr
 
 
-@pytest.mark.slow
 def test_keys(cluster, tmp_path, secret):
     """Passphrases come and go without the data being touched; a sheep serves the volume once it has a key."""
     files = {name: tmp_path / name for name in ("first", "second", "third")}
@@ -198,14 +196,17 @@ def test_keys(cluster, tmp_path, secret):
     def key(what, *words, given=None, new=None, check=True):
         options = [] if given is None else ["--passphrase-file", str(files[given])]
         options += [] if new is None else ["--new-passphrase-file", str(files[new])]
-        return cluster.dog("vdi", "key", what, "locked", *words, *options, check=check, node=0)
+        dog = cluster.dog if new is None else partial(dog_with_cheap_keys, cluster)
+        return dog("vdi", "key", what, "locked", *words, *options, check=check, node=0)
 
     def image():
         path = tmp_path / "image"
         path.write_bytes(cluster.dog("vdi", "read", "--encrypted", "locked", "0", "4M").stdout + bytes(MiB))
         return path
 
-    cluster.dog("vdi", "create", "--encrypted", "locked", "8M", "--passphrase-file", str(files["first"]))
+    dog_with_cheap_keys(
+        cluster, "vdi", "create", "--encrypted", "locked", "8M", "--passphrase-file", str(files["first"])
+    )
     refused = subprocess.run(
         ["qemu-img", "info", export(cluster, "locked")], capture_output=True, text=True, check=False
     )

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 from scenes import rows
+from thrift import dog_with_cheap_keys
 
 from sheepdog.client import volume
 from sheepdog.client.connection import Connection
@@ -20,7 +21,7 @@ from sheepdog.model.inode import ENCRYPTED, UNRECORDED
 from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 
@@ -73,12 +74,11 @@ def encrypted_names(cluster):
     return {row["name"] for row in json.loads(cluster.dog("vdi", "list", "--json").stdout) if row["encrypted"]}
 
 
-@pytest.mark.slow
-def test_copies(cluster, start_cluster, forged, secret, tmp_path):
+def test_copies(cluster, fresh_cluster, forged, secret, tmp_path):
     """A plain volume with a forged header stays plain in every kind of copy, and an encrypted one stays encrypted."""
     content = {"plain": forged[:HEAD_BYTES], "sealed": b"s" * HEAD_BYTES}
     cluster.dog("vdi", "create", "plain", "8M")
-    cluster.dog("vdi", "create", "--encrypted", "--passphrase-file", secret, "sealed", "8M")
+    dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", "--passphrase-file", secret, "sealed", "8M")
     for name, data in content.items():
         cluster.dog("vdi", "snapshot", "-s", "empty", name)
         with guest(cluster, name) as client:
@@ -97,11 +97,11 @@ def test_copies(cluster, start_cluster, forged, secret, tmp_path):
     assert encrypted_names(cluster) == {"sealed", "sealed-clone", "sealed-renamed"}
     assert cluster.dog("vdi", "read", "plain", "0", str(HEAD_BYTES)).stdout == content["plain"]
 
-    other, place = start(start_cluster, secret), str(tmp_path / "backups")
+    other, place = start(fresh_cluster, secret), str(tmp_path / "backups")
     to = ("--to", other.address(), "--to-certificate", other.certificate(Role.ADMINISTRATOR))
     cluster.dog("vdi", "mirror", "run", *content, *to)
     other.dog("vdi", "mirror", "promote", *content)
-    cluster.dog("backup", "run", "--snapshots", "--passphrase-file", secret, place, *content)
+    dog_with_cheap_keys(cluster, "backup", "run", "--snapshots", "--passphrase-file", secret, place, *content)
     for name, data in content.items():
         other.dog("backup", "restore", "--snapshots", "--passphrase-file", secret, "--as", f"{name}2", place, name)
         for copy in (name, f"{name}2", f"{name}2@full"):
@@ -139,11 +139,10 @@ def as_client(cluster, name):
     return Connection(cluster.address(), connect=secure(Credentials(str(path))))
 
 
-@pytest.mark.slow
 def test_encrypted_volumes_stay_so(cluster, secret):
     """A volume of release 1.1 has no record and gets one. ``write --encrypted`` outweighs a record. A client cannot
     change the header, and a volume that has lost it is not served as a plain one."""
-    cluster.dog("vdi", "create", "--encrypted", "--passphrase-file", secret, "old", "8M")
+    dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", "--passphrase-file", secret, "old", "8M")
     cluster.dog("vdi", "write", "--passphrase-file", secret, "old", input=b"precious")
     cluster.dog("vdi", "create", "target", "12M")
     seen(cluster, "target")

@@ -19,7 +19,7 @@ from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.toolkit.pki.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 
@@ -101,7 +101,6 @@ def test_who_may_do_what(cluster: SheepCluster, shared_wires: network.Network, t
     assert "(client c) is refused op=" in log
 
 
-@pytest.mark.slow
 def test_who_may_join(cluster: SheepCluster, tmp_path: Path) -> None:
     """A sheep whose certificate is of another authority, or that has none, is sent away before it gets any data. One
     with a certificate that ran out, or that is not for sheep, does not start, and says what to do."""
@@ -130,7 +129,6 @@ def test_who_may_join(cluster: SheepCluster, tmp_path: Path) -> None:
     cluster.restart(2)
 
 
-@pytest.mark.slow
 def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """``dog cluster certificate renew`` changes what sheep show to whoever connects from then on. Clients that are
     connected notice nothing."""
@@ -160,7 +158,6 @@ def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert health.returncode == 0, health.stdout
 
 
-@pytest.mark.slow
 def test_from_tcp_to_tls(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
     """A running cluster changes over as docs/tls.md says: each sheep is restarted twice, and guests go on. In between
     one that speaks nothing but TLS is not let in."""

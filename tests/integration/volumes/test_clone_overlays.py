@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 from recovery_scenes import fill, in_place, wipe
 from scenes import MiB, read_all
+from thrift import wait_patiently
 
 from sheepdog.client.connection import Connection
 from sheepdog.client.remote_volumes import ClusterVolumes
@@ -21,7 +22,7 @@ from sheepdog.wire.results import Result
 
 from .test_thin import BLOCK, SLACK, scatter, taken
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 OBJECTS, OBJECT_BYTES = 8, 4 * MiB
 
@@ -51,12 +52,15 @@ def written_clone(cluster, name, content):
     return bytes(content)
 
 
-def test_a_clone_with_overlays(fresh_cluster):
-    """It copies one object. dog counts, finds and checks the others, and a classic client reads and writes them."""
-    cluster, content = template(fresh_cluster, "2")
+def test_a_clone_with_overlays(fresh_cluster, tmp_path):
+    """It copies one object. dog counts, finds and checks the others, and a classic client reads and writes them.
+
+    A cluster snapshot loads overlays as ordinary objects.
+    """
+    cluster, base = template(fresh_cluster, "2")
     before = taken(cluster)
 
-    content = written_clone(cluster, "clone", content)
+    content = written_clone(cluster, "clone", base)
 
     assert taken(cluster) - before < 2 * OBJECT_BYTES + SLACK
     assert read_all(cluster, "clone", node=3) == content
@@ -68,13 +72,18 @@ def test_a_clone_with_overlays(fresh_cluster):
         (row,) = json.loads(cluster.dog("vdi", "list", "--json", "clone").stdout)
         return row["real_bytes"] == len(content) and row["exclusive_bytes"] < OBJECT_BYTES + SLACK
 
-    wait_until(space, "the space to be counted")
+    wait_patiently(space, "the space to be counted")
     content = scatter(cluster, "clone", content, 64, 1)
     assert read_all(cluster, "clone") == content
     wait_until(lambda: not overlays(cluster), "the overlays to go")
 
+    content = written_clone(cluster, "saved", base)
+    cluster.dog("vdi", "snapshot", "-s", "saved", "saved")
+    cluster.dog("cluster", "snapshot", "save", "all", str(tmp_path / "farm"))
+    cluster.dog("cluster", "snapshot", "load", "all", str(tmp_path / "farm"), input=b"yes\n")
+    assert read_all(cluster, "saved") == content and not overlays(cluster)
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])
 def test_a_replaced_host_shares_again(fresh_cluster, redundancy):
     """The clones share their blocks with each other even though the template is gone."""
@@ -94,7 +103,6 @@ def test_a_replaced_host_shares_again(fresh_cluster, redundancy):
     assert all(read_all(cluster, name, node=2) == content for name, content in contents.items())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])
 def test_copies_of_a_sparse_template_stay_sparse(fresh_cluster, redundancy):
     """Neither a move nor a flatten allocates the holes of the objects that it copies."""
@@ -114,20 +122,6 @@ def test_copies_of_a_sparse_template_stay_sparse(fresh_cluster, redundancy):
     assert all(read_all(cluster, name) == content for name, content in contents.items())
 
 
-@pytest.mark.slow
-def test_a_cluster_snapshot_has_the_overlays(fresh_cluster, tmp_path):
-    """They are loaded as ordinary objects."""
-    cluster, content = template(fresh_cluster, "2")
-    content = written_clone(cluster, "clone", content)
-    cluster.dog("vdi", "snapshot", "-s", "saved", "clone")
-
-    cluster.dog("cluster", "snapshot", "save", "all", str(tmp_path / "farm"))
-    cluster.dog("cluster", "snapshot", "load", "all", str(tmp_path / "farm"), input=b"yes\n")
-
-    assert read_all(cluster, "clone") == content and not overlays(cluster)
-
-
-@pytest.mark.slow
 def test_a_client_certificate(fresh_cluster):
     """The client uses the overlays that its volume has inherited, and no others."""
     cluster, template_content = template(fresh_cluster, "2", transport="tls")

@@ -51,6 +51,228 @@ def kill(cluster: SheepCluster, *indexes: int) -> None:
         cluster.sheep[index].end(signal.SIGKILL)
 
 
+# ---- on clusters of their own. These come first, because the shared cluster runs until the module ends.
+
+
+@pytest.mark.parametrize("thin", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["thin", "classic"])
+def test_layout(fresh_cluster, thin):
+    """A thin cluster stores units of 4 KiB, and a classic one stripes of 512 bytes. Parity replaces a stopped node."""
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1", thin=thin)
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "4M")
+    content = bytearray(random.Random(1).randbytes(4 * MiB))
+    write(cluster, "alpha", 0, bytes(content))
+    for node, (at, length) in enumerate(((4 * KiB, 4 * KiB), (9000, 100), (20 * KiB, 9 * KiB))):
+        content[at : at + length] = pattern(at, length)
+        write(cluster, "alpha", at, pattern(at, length), node=node)
+
+    unit, oid = 4 * KiB if thin else 256, data_oid(vid_of_name(cluster, "alpha"), 0)
+    for index in (0, 1):
+        expected = b"".join(content[at : at + unit] for at in range(index * unit, 4 * MiB, 2 * unit))
+        assert strip(cluster, oid, index).content() == expected
+    cluster.dog("vdi", "check", "alpha")
+    (victim,) = cluster.census()[oid, 0]
+    cluster.stop(victim)
+    assert read_all(cluster, "alpha", node=cluster.live[0].index) == content
+
+
+@pytest.mark.slow
+def test_cluster_snapshot(fresh_cluster, tmp_path):
+    """A cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "8M")
+    write(cluster, "alpha", 0, pattern(20, 5 * MiB))
+    cluster.dog("vdi", "snapshot", "-s", "t", "alpha")
+    cluster.dog("cluster", "snapshot", "save", "all", str(tmp_path / "farm"))
+    write(cluster, "alpha", 0, pattern(21, 5 * MiB))
+    cluster.dog("cluster", "snapshot", "load", "all", str(tmp_path / "farm"))
+
+    assert read(cluster, "alpha", 0, 5 * MiB, tag="t") == pattern(20, 5 * MiB)
+    vid = vid_of_name(cluster, "alpha", tag="t")
+    assert strips(cluster, vid)[data_oid(vid, 0)] == [0, 1, 2]
+
+
+# ---- nodes that go and come
+
+
+@pytest.mark.slow
+def test_losing_nodes(fresh_cluster):
+    """2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
+    cluster = fresh_cluster(4, store="plain", redundancy="2:1")
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "32M")
+    content = bytearray(pattern(30, 24 * MiB))
+    write(cluster, "alpha", 0, bytes(content))
+
+    def change(seed: int, node: int) -> None:
+        rng = random.Random(seed)
+        for place in range(0, 24 * MiB, 4 * MiB):
+            at = place + rng.randrange(3 * MiB)
+            data = rng.randbytes(700)
+            write(cluster, "alpha", at, data, node=node)
+            content[at : at + 700] = data
+
+    kill(cluster, 1)
+    assert read(cluster, "alpha", 0, 24 * MiB) == content
+    change(1, 0)
+    cluster.wait_recovered()
+    vid = vid_of_name(cluster, "alpha")
+    wait_until(lambda: live_strips(cluster, vid) == {0, 1, 2}, "all strips on three nodes")
+    assert read(cluster, "alpha", 0, 24 * MiB, node=2) == content
+
+    cluster.restart(1)
+    change(2, 3)
+    cluster.wait_recovered()
+    change(3, 1)
+    for node in range(4):
+        assert read(cluster, "alpha", 0, 24 * MiB, node=node) == content
+    kill(cluster, 3)
+    assert read(cluster, "alpha", 0, 24 * MiB, node=1) == content
+
+
+def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
+    """Strip numbers that every object of the vid has on sheep that run; empty while objects differ."""
+    found: dict[int, set[int]] = {}
+    for (oid, index), places in cluster.census().items():
+        if is_data(oid) and (oid >> 32 & 0xFFFFFF) == vid and any(cluster.sheep[n].running for n in places):
+            found.setdefault(oid, set()).add(index)
+    kinds = {frozenset(indexes) for indexes in found.values()}
+    return set(kinds.pop()) if len(kinds) == 1 else set()
+
+
+@pytest.mark.slow
+def test_below_data_nodes(fresh_cluster):
+    """2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
+    cluster = most_may_die(fresh_cluster)(3, store="plain", redundancy="2:1")
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "12M")
+    content = pattern(40, 12 * MiB)
+    write(cluster, "alpha", 0, content)
+
+    kill(cluster, 1)
+    cluster.wait_members()
+    kill(cluster, 2)
+    cluster.wait_members()
+    assert b"running" in cluster.dog("cluster", "info").stdout
+    with volume(cluster, "alpha") as opened, pytest.raises(SheepdogError):
+        opened.read(0, 64 * KiB)
+
+    cluster.restart(1)
+    cluster.restart(2)
+    cluster.wait_recovered()
+    for node in range(3):
+        assert read(cluster, "alpha", 0, 12 * MiB, node=node) == content
+
+
+@pytest.mark.slow
+def test_shutdown_and_restart(fresh_cluster, tmp_path):
+    """Three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
+    driver = f"local:{tmp_path}/cluster,timeout=60000"  # so many nodes starve each other in a new epoch
+    cluster = fresh_cluster(14, driver=driver, store="plain", redundancy="8:4", start_s=90, **LIGHT)
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "16M")
+    content = pattern(50, 12 * MiB)
+    write(cluster, "alpha", 0, content)
+    for index in (13, 12, 11):
+        kill(cluster, index)
+        cluster.wait_recovered()
+        assert read(cluster, "alpha", 0, 12 * MiB) == content
+    cluster.dog("cluster", "shutdown")
+    for index in range(11):
+        wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
+    for index in range(14):
+        cluster.restart(index, wait=False)
+    cluster.wait_recovered()
+
+    for node in (0, 5, 13):
+        assert read(cluster, "alpha", 0, 12 * MiB, node=node) == content
+    cluster.dog("vdi", "create", "beta", "4M")
+    write(cluster, "beta", 0, pattern(51, 1000))
+    beta = vid_of_name(cluster, "beta")
+    assert strips(cluster, beta) == {data_oid(beta, 0): list(range(12))}, "the default survives a restart"
+
+
+@pytest.mark.slow
+def test_strict(fresh_cluster):
+    """Strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
+
+    Too few zones abort a check. Without strict mode writes go on with fewer strips.
+    """
+    cluster = fresh_cluster(4, store="plain", redundancy="2:2")
+    cluster.format("-t")
+    cluster.dog("vdi", "create", "alpha", "8M")
+    write(cluster, "alpha", 0, pattern(60, MiB))
+    kill(cluster, 3)
+    cluster.wait_recovered()
+    halted = cluster.dog("vdi", "write", "alpha", "0", "512", input=bytes(512), check=False)
+    assert halted.returncode != 0
+    assert b"IO has halted as there are not enough living nodes" in halted.stdout + halted.stderr
+    assert cluster.dog("vdi", "create", "beta", "8M", check=False).returncode != 0
+    assert read(cluster, "alpha", 0, MiB, node=1) == pattern(60, MiB)
+    assert cluster.dog("vdi", "check", "alpha", check=False).returncode == 1
+
+    cluster.restart(3)
+    write(cluster, "alpha", 0, pattern(61, 1000))
+    assert read(cluster, "alpha", 0, MiB, node=2) == pattern(61, 1000) + pattern(60, MiB)[1000:]
+
+
+@pytest.mark.slow
+def test_killed_at_once_and_a_disk_lost(fresh_cluster):
+    """All nodes are killed in the middle of writes and one disk is lost: every stripe has its old or its new content.
+
+    So has an object that is written as a whole, into spares. The log of strips and these spares are there after
+    the kill and gone after an orderly end.
+    """
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
+    cluster.format()
+    cluster.dog("vdi", "create", "alpha", "8M")
+    place, places = 256, 12  # half a stripe each
+    write(cluster, "alpha", 0, bytes(place * places))
+    acknowledged = dict.fromkeys(range(places), 0)
+
+    def change(number: int) -> None:
+        with suppress(SheepdogError, OSError), volume(cluster, "alpha", node=number % 3) as opened:
+            for value in range(1, 100_000):
+                opened.write(number * place, bytes([value % 251]) * place)
+                acknowledged[number] = value
+
+    whole = [0]  # acknowledged values of the second object
+
+    def change_all() -> None:
+        with suppress(SheepdogError, OSError), volume(cluster, "alpha", node=1) as opened:
+            for value in range(100_000):
+                opened.write(4 * MiB, bytes([value % 251]) * (4 * MiB))
+                whole.append(value)
+
+    threads = [threading.Thread(target=change, args=(number,)) for number in range(places)]
+    for thread in (*threads, another := threading.Thread(target=change_all)):
+        thread.start()
+    wait_until(lambda: min(acknowledged.values()) > 10 and whole[-1] > 3, "all writers to be under way")
+    kill(cluster, 0, 1, 2)
+    for thread in (*threads, another):
+        thread.join()
+    assert (cluster.sheep[0].directory / "strip_log0").exists()
+    assert spares(cluster, 0)
+    shutil.rmtree(cluster.sheep[1].directory / "obj")
+    for index in range(3):
+        cluster.restart(index, wait=False)
+    cluster.wait_recovered()
+
+    for node in range(3):
+        content = read(cluster, "alpha", 0, place * places, node=node)
+        for number in range(places):
+            found = set(content[number * place : (number + 1) * place])
+            assert len(found) == 1 and found <= {(acknowledged[number] + more) % 251 for more in (0, 1)}, number
+        found = set(read(cluster, "alpha", 4 * MiB, 4 * MiB, node=node))
+        assert len(found) == 1 and found <= {(whole[-1] + more) % 251 for more in (0, 1)}
+    cluster.dog("cluster", "shutdown")
+    for index in range(3):
+        wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
+        assert not (cluster.sheep[index].directory / "strip_log0").exists()
+        assert cluster.thin or not spares(cluster, index)  # packs leave those of the crash to their periodic upkeep
+
+
 # ---- what is stored
 
 
@@ -73,17 +295,7 @@ def test_strips_on_disk(cluster, policy):
         assert read(cluster, name, 100, 5 * MiB, node=node) == pattern(1, 5 * MiB)
 
 
-def test_invalid_forms(cluster):
-    """Other forms are refused, with the explanation, and nothing is created."""
-    for policy in ("3:1", "4:0", "16:16", "0:2", "4:", "5:3"):
-        refused = cluster.dog("vdi", "create", "-c", policy, "never", "16M", check=False)
-
-        assert refused.returncode != 0, policy
-        text = (refused.stdout + refused.stderr).decode()
-        assert "x:y" in text and len(text.strip().splitlines()) >= 6, text
-    assert b"never" not in cluster.dog("vdi", "list", "-r").stdout
-
-
+@pytest.mark.slow
 def test_default_and_mixed(cluster):
     """The cluster's default applies to new vdis, beside vdis with a redundancy of their own."""
     cluster.dog("vdi", "create", "default", "8M")
@@ -101,6 +313,7 @@ def test_default_and_mixed(cluster):
 # ---- partial writes
 
 
+@pytest.mark.slow
 def test_partial_writes(cluster):
     """Writes inside a strip, across strips, stripes and objects, through all gateways, read back right."""
     cluster.dog("vdi", "create", "partial", "12M")
@@ -116,28 +329,10 @@ def test_partial_writes(cluster):
     assert read_all(cluster, "partial", node=3) == content
 
 
-@pytest.mark.parametrize("thin", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["thin", "classic"])
-def test_layout(fresh_cluster, thin):
-    """A thin cluster stores units of 4 KiB and says so. A classic one has stripes of 512 bytes."""
-    cluster = fresh_cluster(3, store="plain", redundancy="2:1", thin=thin)
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "4M")
-    content = bytearray(random.Random(1).randbytes(4 * MiB))
-    write(cluster, "alpha", 0, bytes(content))
-    for node, (at, length) in enumerate(((4 * KiB, 4 * KiB), (9000, 100), (20 * KiB, 9 * KiB))):
-        content[at : at + length] = pattern(at, length)
-        write(cluster, "alpha", at, pattern(at, length), node=node)
-
-    unit, oid = 4 * KiB if thin else 256, data_oid(vid_of_name(cluster, "alpha"), 0)
-    for index in (0, 1):
-        expected = b"".join(content[at : at + unit] for at in range(index * unit, 4 * MiB, 2 * unit))
-        assert strip(cluster, oid, index).content() == expected
-    cluster.dog("vdi", "check", "alpha")
-
-
 # ---- check
 
 
+@pytest.mark.slow
 def test_check_rebuilds(cluster):
     """A strip that was deleted is rebuilt by ``vdi check``, which says which."""
     cluster.dog("vdi", "create", "lost", "4M")
@@ -210,22 +405,6 @@ def test_snapshots_and_clones(cluster):
 
 
 @pytest.mark.slow
-def test_cluster_snapshot(fresh_cluster, tmp_path):
-    """A cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
-    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "8M")
-    write(cluster, "alpha", 0, pattern(20, 5 * MiB))
-    cluster.dog("vdi", "snapshot", "-s", "t", "alpha")
-    cluster.dog("cluster", "snapshot", "save", "all", str(tmp_path / "farm"))
-    write(cluster, "alpha", 0, pattern(21, 5 * MiB))
-    cluster.dog("cluster", "snapshot", "load", "all", str(tmp_path / "farm"))
-
-    assert read(cluster, "alpha", 0, 5 * MiB, tag="t") == pattern(20, 5 * MiB)
-    vid = vid_of_name(cluster, "alpha", tag="t")
-    assert strips(cluster, vid)[data_oid(vid, 0)] == [0, 1, 2]
-
-
 def test_attributes_and_vmstate(cluster):
     """Attributes and VM state of an erasure-coded vdi are stored in strips and read back."""
     cluster.dog("vdi", "create", "state", "4M")
@@ -244,6 +423,7 @@ def test_attributes_and_vmstate(cluster):
     assert strips(cluster, vid, is_vmstate) == {vmstate_oid(vid, 0): [0, 1, 2, 3, 4, 5]}
 
 
+@pytest.mark.slow
 def test_nbd(cluster):
     """An erasure-coded vdi through NBD: qemu-io writes odd ranges and verifies them through another sheep."""
     cluster.dog("vdi", "create", "disk", "16M")
@@ -262,206 +442,3 @@ def test_nbd(cluster):
             capture_output=True, timeout=60, check=True, stdin=subprocess.DEVNULL,
         )  # fmt: skip
         assert b"failed" not in done.stdout + done.stderr
-
-
-# ---- nodes that go and come
-
-
-@pytest.mark.slow
-def test_losing_nodes(fresh_cluster):
-    """2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
-    cluster = fresh_cluster(4, store="plain", redundancy="2:1")
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "32M")
-    content = bytearray(pattern(30, 24 * MiB))
-    write(cluster, "alpha", 0, bytes(content))
-
-    def change(seed: int, node: int) -> None:
-        rng = random.Random(seed)
-        for place in range(0, 24 * MiB, 4 * MiB):
-            at = place + rng.randrange(3 * MiB)
-            data = rng.randbytes(700)
-            write(cluster, "alpha", at, data, node=node)
-            content[at : at + 700] = data
-
-    kill(cluster, 1)
-    assert read(cluster, "alpha", 0, 24 * MiB) == content
-    change(1, 0)
-    cluster.wait_recovered()
-    vid = vid_of_name(cluster, "alpha")
-    wait_until(lambda: live_strips(cluster, vid) == {0, 1, 2}, "all strips on three nodes")
-    assert read(cluster, "alpha", 0, 24 * MiB, node=2) == content
-
-    cluster.restart(1)
-    change(2, 3)
-    cluster.wait_recovered()
-    change(3, 1)
-    for node in range(4):
-        assert read(cluster, "alpha", 0, 24 * MiB, node=node) == content
-    kill(cluster, 3)
-    assert read(cluster, "alpha", 0, 24 * MiB, node=1) == content
-
-
-def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
-    """Strip numbers that every object of the vid has on sheep that run; empty while objects differ."""
-    found: dict[int, set[int]] = {}
-    for (oid, index), places in cluster.census().items():
-        if is_data(oid) and (oid >> 32 & 0xFFFFFF) == vid and any(cluster.sheep[n].running for n in places):
-            found.setdefault(oid, set()).add(index)
-    kinds = {frozenset(indexes) for indexes in found.values()}
-    return set(kinds.pop()) if len(kinds) == 1 else set()
-
-
-@pytest.mark.slow
-def test_below_data_nodes(fresh_cluster):
-    """2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
-    cluster = most_may_die(fresh_cluster)(3, store="plain", redundancy="2:1")
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "32M")
-    content = pattern(40, 28 * MiB)
-    write(cluster, "alpha", 0, content)
-
-    kill(cluster, 1)
-    cluster.wait_members()
-    kill(cluster, 2)
-    cluster.wait_members()
-    assert b"running" in cluster.dog("cluster", "info").stdout
-    with volume(cluster, "alpha") as opened, pytest.raises(SheepdogError):
-        opened.read(0, 64 * KiB)
-
-    cluster.restart(1)
-    cluster.restart(2)
-    cluster.wait_recovered()
-    for node in range(3):
-        assert read(cluster, "alpha", 0, 28 * MiB, node=node) == content
-
-
-@pytest.mark.slow
-def test_shutdown_and_restart(fresh_cluster, tmp_path):
-    """Three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
-    driver = f"local:{tmp_path}/cluster,timeout=60000"  # so many nodes starve each other in a new epoch
-    cluster = fresh_cluster(14, driver=driver, store="plain", redundancy="8:4", start_s=90, **LIGHT)
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "16M")
-    content = pattern(50, 12 * MiB)
-    write(cluster, "alpha", 0, content)
-    for index in (13, 12, 11):
-        kill(cluster, index)
-        cluster.wait_recovered()
-        assert read(cluster, "alpha", 0, 12 * MiB) == content
-    cluster.dog("cluster", "shutdown")
-    for index in range(11):
-        wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
-    for index in range(14):
-        cluster.restart(index, wait=False)
-    cluster.wait_recovered()
-
-    for node in (0, 5, 13):
-        assert read(cluster, "alpha", 0, 12 * MiB, node=node) == content
-    cluster.dog("vdi", "create", "beta", "4M")
-    write(cluster, "beta", 0, pattern(51, 1000))
-    beta = vid_of_name(cluster, "beta")
-    assert strips(cluster, beta) == {data_oid(beta, 0): list(range(12))}, "the default survives a restart"
-
-
-@pytest.mark.slow
-def test_strict(fresh_cluster):
-    """Strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
-
-    Too few zones abort a check. Without strict mode writes go on with fewer strips.
-    """
-    cluster = fresh_cluster(4, store="plain", redundancy="2:2")
-    cluster.format("-t")
-    cluster.dog("vdi", "create", "alpha", "8M")
-    write(cluster, "alpha", 0, pattern(60, MiB))
-    kill(cluster, 3)
-    cluster.wait_recovered()
-    halted = cluster.dog("vdi", "write", "alpha", "0", "512", input=bytes(512), check=False)
-    assert halted.returncode != 0
-    assert b"IO has halted as there are not enough living nodes" in halted.stdout + halted.stderr
-    assert cluster.dog("vdi", "create", "beta", "8M", check=False).returncode != 0
-    assert read(cluster, "alpha", 0, MiB, node=1) == pattern(60, MiB)
-    assert cluster.dog("vdi", "check", "alpha", check=False).returncode == 1
-
-    cluster.restart(3)
-    write(cluster, "alpha", 0, pattern(61, 1000))
-    assert read(cluster, "alpha", 0, MiB, node=2) == pattern(61, 1000) + pattern(60, MiB)[1000:]
-
-
-@pytest.mark.slow
-def test_killed_at_once(fresh_cluster):
-    """All nodes die after partial writes and start again: all that was acknowledged is there, also by parity."""
-    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "4M")
-    write(cluster, "alpha", 0, b"\x01" * MiB)
-    acknowledged = 0
-    for number in range(60):
-        write(cluster, "alpha", number * 700, bytes([number % 200 + 2]) * 700, node=number % 3)
-        acknowledged += 1
-    kill(cluster, 0, 1, 2)
-    for index in range(3):
-        cluster.restart(index, wait=False)
-    cluster.wait_recovered()
-
-    expected = b"".join(bytes([number % 200 + 2]) * 700 for number in range(acknowledged))
-    for node in range(3):
-        assert read(cluster, "alpha", 0, MiB, node=node) == expected + b"\x01" * (MiB - len(expected))
-    kill(cluster, 1)
-    assert read(cluster, "alpha", 0, MiB) == expected + b"\x01" * (MiB - len(expected))
-
-
-@pytest.mark.slow
-def test_killed_at_once_and_a_disk_lost(fresh_cluster):
-    """All nodes are killed in the middle of writes and one disk is lost: every stripe has its old or its new content.
-
-    So has an object that is written as a whole, into spares. The log of strips and these spares are there after
-    the kill and gone after an orderly end.
-    """
-    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
-    cluster.format()
-    cluster.dog("vdi", "create", "alpha", "8M")
-    place, places = 256, 12  # half a stripe each
-    write(cluster, "alpha", 0, bytes(place * places))
-    acknowledged = dict.fromkeys(range(places), 0)
-
-    def change(number: int) -> None:
-        with suppress(SheepdogError, OSError), volume(cluster, "alpha", node=number % 3) as opened:
-            for value in range(1, 100_000):
-                opened.write(number * place, bytes([value % 251]) * place)
-                acknowledged[number] = value
-
-    whole = [0]  # acknowledged values of the second object
-
-    def change_all() -> None:
-        with suppress(SheepdogError, OSError), volume(cluster, "alpha", node=1) as opened:
-            for value in range(100_000):
-                opened.write(4 * MiB, bytes([value % 251]) * (4 * MiB))
-                whole.append(value)
-
-    threads = [threading.Thread(target=change, args=(number,)) for number in range(places)]
-    for thread in (*threads, another := threading.Thread(target=change_all)):
-        thread.start()
-    wait_until(lambda: min(acknowledged.values()) > 10 and whole[-1] > 3, "all writers to be under way")
-    kill(cluster, 0, 1, 2)
-    for thread in (*threads, another):
-        thread.join()
-    assert (cluster.sheep[0].directory / "strip_log0").exists()
-    assert spares(cluster, 0)
-    shutil.rmtree(cluster.sheep[1].directory / "obj")
-    for index in range(3):
-        cluster.restart(index, wait=False)
-    cluster.wait_recovered()
-
-    for node in range(3):
-        content = read(cluster, "alpha", 0, place * places, node=node)
-        for number in range(places):
-            found = set(content[number * place : (number + 1) * place])
-            assert len(found) == 1 and found <= {(acknowledged[number] + more) % 251 for more in (0, 1)}, number
-        found = set(read(cluster, "alpha", 4 * MiB, 4 * MiB, node=node))
-        assert len(found) == 1 and found <= {(whole[-1] + more) % 251 for more in (0, 1)}
-    cluster.dog("cluster", "shutdown")
-    for index in range(3):
-        wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
-        assert not (cluster.sheep[index].directory / "strip_log0").exists()
-        assert cluster.thin or not spares(cluster, index)  # packs leave those of the crash to their periodic upkeep

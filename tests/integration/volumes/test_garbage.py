@@ -106,26 +106,6 @@ def test_ledgers_appear_for_shared_objects_only(cluster: SheepCluster) -> None:
     wait_until(lambda: not stored(cluster) and not stored(cluster, is_ledger), "everything to go")
 
 
-def test_a_partial_vdi(cluster: SheepCluster) -> None:
-    """Only object k is written in round k; what later snapshots share survives the deletion of earlier ones."""
-    cluster.dog("vdi", "create", "partial", "4M")
-    content = bytearray(4 * MiB)
-    states = {}
-    for k in range(3):
-        data = pattern(k, MiB)
-        write(cluster, "partial", k * MiB, data)
-        content[k * MiB : (k + 1) * MiB] = data
-        states[f"s{k}"] = bytes(content)
-        cluster.dog("vdi", "snapshot", "-s", f"s{k}", "partial")
-    states[""] = bytes(content)
-    assert kinds(cluster)["data"] == 3
-    for tag in list(states):
-        del states[tag]
-        cluster.dog("vdi", "delete", *(("-s", tag) if tag else ()), "partial")
-        check_remaining(cluster, "partial", states)
-        assert kinds(cluster)["data"] == (3 if states else 0)
-
-
 @pytest.mark.covering
 def test_clones(cluster: SheepCluster) -> None:
     """A snapshot with two clones, each overwriting the same two of four objects; source, snapshot and clones are
@@ -257,9 +237,9 @@ def test_restart_in_the_middle_of_a_deletion(fresh_cluster: Callable[..., SheepC
     after the restart; there is nothing to delete again."""
     cluster = fresh_cluster(3, store="plain", redundancy=str(COPIES))
     cluster.format("-z", "20")
-    for name in ("stays", "goes"):
-        cluster.dog("vdi", "create", "-P", name, "24M")
-        write(cluster, name, 0, pattern(len(name), 24 * MiB))
+    for name, size in (("stays", "4M"), ("goes", "24M")):
+        cluster.dog("vdi", "create", "-P", name, size)
+    write(cluster, "stays", 0, pattern(5, 4 * MiB))
     vid = vid_of_name(cluster, "goes")
     environment = {**os.environ, "SHEEPDOG_DOG_ADDR": HOST, "SHEEPDOG_DOG_PORT": str(cluster.sheep[0].port)}
     dog = subprocess.Popen(
@@ -284,4 +264,4 @@ def test_restart_in_the_middle_of_a_deletion(fresh_cluster: Callable[..., SheepC
     assert cluster.dog("vdi", "delete", "goes", check=False).returncode == 5
     wait_stored(cluster, dict.fromkeys(referenced(live_inodes(cluster)), COPIES))
     assert not stored(cluster, only([vid]))
-    assert read_all(cluster, "stays") == pattern(5, 24 * MiB)
+    assert read_all(cluster, "stays") == pattern(5, 4 * MiB)

@@ -13,7 +13,7 @@ from sheepdog.client.management import JobFailed
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.testing.processes.cluster import wait_until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +28,6 @@ def labelled(cluster, *labels):
     return sorted(vdi["name"] for vdi in json.loads(out(cluster, "vdi", "list", "--json", *words)))
 
 
-@pytest.mark.slow
 def test_labels(cluster):
     """They are put on and taken off, choose volumes in listings and commands, and go with their volume."""
     out(cluster, "vdi", "create", "l1", "4M", "--label", "team=web", "--label", "prod")
@@ -96,7 +95,6 @@ def test_outcomes_of_jobs(cluster):
     assert "faulty" not in cluster.dog("cluster", "health", check=False).stdout.decode()
 
 
-@pytest.mark.slow
 def test_jobs(cluster):
     """Work is listed with how far it is, also when its sheep dies, and is gone when it ends."""
     assert out(cluster, "cluster", "jobs") == "No jobs are running.\n"
@@ -128,7 +126,6 @@ def test_jobs(cluster):
     cluster.restart(2)  # a later test kills another sheep, and Raft needs two of three
 
 
-@pytest.mark.slow
 def test_limits(cluster):
     """A guest that writes as fast as it can is held to its limit, and the statistics say so."""
     for name in ("busy", "quiet"):
@@ -173,7 +170,6 @@ def test_limits_that_make_no_sense(cluster, words, why):
     assert out(cluster, "vdi", "limit") == "No vdi has a limit.\n"
 
 
-@pytest.mark.slow
 def test_renaming(cluster):
     """Whoever has the volume open goes on, also through another sheep, which is told the former name; the new one means
     it with its snapshots."""

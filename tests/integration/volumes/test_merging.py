@@ -6,10 +6,10 @@ import random
 import pytest
 from recovery_scenes import fill
 from scenes import MiB, read_all, vid_of_name, volume
+from thrift import wait_patiently
 
 from sheepdog.daemon.scrub.scrub import UPKEEP_S
 from sheepdog.model.ids import is_data, vid_of
-from sheepdog.testing.processes.cluster import wait_until
 from sheepdog_store_packs.merging import LAYERS_MIN
 
 from .test_thin import BLOCK, taken
@@ -46,7 +46,7 @@ def test_all_hosts_crash_while_one_merges(fresh_cluster):
         newest = [one for one in cluster.packed(index) if is_data(one.name.oid) and vid_of(one.name.oid) == vid]
         return sum(one.live and len(set(one.layout.layers)) < LAYERS_MIN for one in newest)
 
-    wait_until(lambda: merged(0) > 0, "the first merge", timeout_s=3 * UPKEEP_S)
+    wait_patiently(lambda: merged(0) > 0, "the first merge", pause_s=0.1, timeout_s=3 * UPKEEP_S)
     for end in (cluster.pause, cluster.kill):  # so that neither sees the other one die
         end(0)
         end(1)
@@ -54,10 +54,10 @@ def test_all_hosts_crash_while_one_merges(fresh_cluster):
     cluster.restart(1)
     cluster.wait_recovered()
 
-    wait_until(lambda: merged(0) == merged(1) == OBJECTS, "the other merges", timeout_s=3 * UPKEEP_S)
+    wait_patiently(lambda: merged(0) == merged(1) == OBJECTS, "the other merges", timeout_s=3 * UPKEEP_S)
     written = 2 * OBJECTS * (OBJECT_BYTES + LAYERS_MIN * WRITE_BYTES)
     # Inodes and ledgers take 2 MiB, and one merge that leaked would take nearly 4 MiB more.
-    wait_until(lambda: taken(cluster) < written + 4 * MiB, "the old blocks to be free", timeout_s=3 * UPKEEP_S)
+    wait_patiently(lambda: taken(cluster) < written + 4 * MiB, "the old blocks to be free", timeout_s=3 * UPKEEP_S)
     for tag, digest in digests.items():
         assert hashlib.sha256(read_all(cluster, "disk", tag=tag)).digest() == digest, tag
     cluster.dog("vdi", "check", "--dry-run", "disk")

@@ -4,6 +4,7 @@ import json
 import random
 
 import pytest
+from thrift import dog_with_cheap_keys
 
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
@@ -58,7 +59,7 @@ def test_an_encrypted_clone_with_a_host_down(cluster, tmp_path):
     """After a flatten and a move it needs nothing of its parent, and survives the loss of a host and a restart."""
     (secret := tmp_path / "passphrase").write_text("open sesame")
     key = ("--passphrase-file", secret)
-    vdi(cluster, "create", "--encrypted", *key, "parent", "4M")
+    dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", *key, "parent", "4M")
     vdi(cluster, "write", *key, "parent", input=DATA)
     vdi(cluster, "snapshot", "-s", "base", "parent")
     vdi(cluster, "clone", "-s", "base", "parent", "clone")

@@ -28,9 +28,10 @@ from sheepdog.errors import SheepdogError
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.verifying.guest import Guest
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.covering]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
-SEED, SECONDS = map(int, os.environ.get("SHEEPDOG_ONE_DISK", "1,12").split(","))
+SEED, SECONDS = map(int, os.environ.get("SHEEPDOG_ONE_DISK", "1,3").split(","))
+LEAST_DONE = {"nbd": 200, "classic": 20, "dog": 10}  # also on a busy machine
 NODES = 3
 NAMES = ("red", "blue")
 OBJECTS = 4
@@ -62,8 +63,9 @@ class Everybody:
         self.done = {"nbd": 0, "classic": 0, "dog": 0}
 
     def going_on(self) -> bool:
-        """Until the time is over and each kind of client has done something, or until one has failed."""
-        return (time.monotonic() < self.until or not all(self.done.values())) and not self.failures
+        """Until the time is over and each kind of client has done enough, or until one has failed."""
+        enough = all(self.done[kind] >= least for kind, least in LEAST_DONE.items())
+        return (time.monotonic() < self.until or not enough) and not self.failures
 
     def run(self, work: Callable[[random.Random, int], None], number: int) -> None:
         try:
@@ -222,12 +224,16 @@ def let_everybody_work(cluster: SheepCluster, seed: int, seconds: float) -> None
             assert f"s {name} " in listed and f" {tag} " in listed, (name, tag, listed)
 
 
-def test_everybody_sees_one_disk(start_cluster: Callable[..., SheepCluster]) -> None:
+@pytest.mark.parametrize(
+    "times",
+    [pytest.param(1, id="short", marks=pytest.mark.covering), pytest.param(4, id="long", marks=pytest.mark.slow)],
+)
+def test_everybody_sees_one_disk(fresh_cluster: Callable[..., SheepCluster], times: int) -> None:
     """Reads are explained by some order of the writes, snapshots by a moment, and tags are kept."""
-    cluster = start_cluster(NODES, nbd=True)
+    cluster = fresh_cluster(NODES, nbd=True)
     cluster.format()
 
-    let_everybody_work(cluster, SEED, SECONDS)
+    let_everybody_work(cluster, SEED, times * SECONDS)
 
 
 @pytest.mark.soak

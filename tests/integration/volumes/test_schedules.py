@@ -5,11 +5,12 @@ import time
 
 import pytest
 from scenes import MiB, out, refused, write
+from thrift import wait_patiently
 
 from sheepdog.model.schedule import Schedule, time_of
 from sheepdog.testing.processes.cluster import wait_until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +32,6 @@ def made(cluster, name):
     return [vdi["tag"] for vdi in listed if vdi["snapshot"] and time_of(vdi["tag"]) is not None]
 
 
-@pytest.mark.slow
 def test_snapshots_and_a_death(cluster):
     """Each volume that a pattern means gets its snapshot, though the sheep that would make it dies; once, and old ones
     go. Schedules are listed with what was and what will be."""
@@ -57,13 +57,12 @@ def test_snapshots_and_a_death(cluster):
     assert out(cluster, "vdi", "schedule", "list") == "Nothing is scheduled.\n"
 
 
-@pytest.mark.slow
 def test_commands(cluster):
     """The cluster runs dog; what fails is told by the health of the cluster, and the list."""
     out(cluster, "cluster", "schedule", "look", "vdi check web", "--every", "10s")
     out(cluster, "cluster", "schedule", "fails", "vdi check nosuch", "--every", "10s")
-    wait_until(lambda: planned(cluster)["look"]["last"] is not None, "the check", timeout_s=100)
-    wait_until(lambda: planned(cluster)["fails"]["error"], "the failure", timeout_s=100)
+    wait_patiently(lambda: planned(cluster)["look"]["last"] is not None, "the check", timeout_s=100)
+    wait_patiently(lambda: planned(cluster)["fails"]["error"], "the failure", timeout_s=100)
     assert "exit code" in planned(cluster)["fails"]["error"]
     health = cluster.dog("cluster", "health", check=False)
     assert b"the schedule fails is failing: exit code" in health.stdout
@@ -83,7 +82,6 @@ def test_how_it_is_typed(cluster):
     out(cluster, "vdi", "create", "web", str(MiB))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [

@@ -6,9 +6,11 @@ import shutil
 import subprocess
 from contextlib import contextmanager
 from dataclasses import astuple
+from functools import partial
 
 import pytest
 from scenes import KiB, MiB, out, pattern, refused
+from thrift import dog_with_cheap_keys
 
 from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient
@@ -19,7 +21,7 @@ from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
 from sheepdog.toolkit.pki.authority import Authority
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PAGE = 4 * KiB
 BITMAP = "qemu:dirty-bitmap:"
@@ -115,6 +117,11 @@ def check_pairs(cluster, name, tags):
             assert same, (base, snapshot, ranges)
 
 
+def create(cluster, *words):
+    run_dog = partial(dog_with_cheap_keys, cluster) if "--encrypted" in words else cluster.dog
+    run_dog("vdi", "create", *words)
+
+
 def snap(cluster, name, tag):
     cluster.dog("vdi", "snapshot", "-s", tag, name)
 
@@ -150,7 +157,6 @@ def test_all_tools_agree(single, alice):
     }
 
 
-@pytest.mark.slow
 def test_dog_prints_ranges_and_errors(single, alice):
     """The command has a table and a raw form, and every mistake names its cause."""
     words = ("vdi", "diff", "alice", "-F", "monday")
@@ -170,7 +176,6 @@ def test_dog_prints_ranges_and_errors(single, alice):
         assert run("nbdinfo", f"--map={BITMAP}{bitmap}", single.sheep[0].nbd_uri(name), check=False).returncode
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "redundancy", "encrypted"),
     [
@@ -186,7 +191,7 @@ def test_no_change_is_missed(request, kind, redundancy, encrypted):
     cluster = request.getfixturevalue(kind)
     name = f"v{redundancy.replace(':', '')}{encrypted}"
     size = 4 * MiB + 5 * PAGE
-    cluster.dog("vdi", "create", "-c", redundancy, name, str(size), *(cluster.encrypted if encrypted else ()))
+    create(cluster, "-c", redundancy, name, str(size), *(cluster.encrypted if encrypted else ()))
     with export(cluster, name) as client:
         client.write(0, pattern(1, 3 * MiB))
         client.write(size - PAGE, pattern(2, PAGE))
@@ -219,13 +224,12 @@ def test_no_change_is_missed(request, kind, redundancy, encrypted):
     assert by_nbdinfo(cluster, name, "a", "d") == wanted
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other", ["same", "larger-objects", "encrypted"])
 def test_a_name_that_is_used_again(single, other):
     """Snapshots outlive their volume, so two of one name can have nothing in common, not even their layout."""
     options = {"same": (), "larger-objects": ("-z", "22"), "encrypted": single.encrypted}[other]
     for tag, offset, more in (("old", 0, ()), ("new", 5 * MiB, options)):
-        single.dog("vdi", "create", other, "8M", *more)
+        create(single, other, "8M", *more)
         with export(single, other) as client:
             client.write(offset, pattern(offset, MiB + PAGE))
         snap(single, other, tag)
@@ -234,7 +238,6 @@ def test_a_name_that_is_used_again(single, other):
     check_pairs(single, other, ("old", "new"))
 
 
-@pytest.mark.slow
 def test_a_deletion_during_the_comparison(single):
     """A snapshot that disappears gives an error, not a list that may be too short."""
     single.dog("vdi", "create", "going", "1M")
@@ -254,7 +257,6 @@ def test_a_deletion_during_the_comparison(single):
             Client(call).changed_blocks(("going", "b"), ("going", "a"))
 
 
-@pytest.mark.slow
 def test_an_open_bitmap_uses_its_base(single):
     """The base cannot be deleted under a backup tool, except by force; the tool then gets errors."""
     single.dog("vdi", "create", "held", "1M")
@@ -273,7 +275,6 @@ def test_an_open_bitmap_uses_its_base(single):
     wait_until(lambda: not single.dog("vdi", "delete", "-s", "b", "held", check=False).returncode, "its release")
 
 
-@pytest.mark.slow
 def test_a_certificate_for_one_volume(fresh_cluster, tmp_path):
     """A client reads the bitmaps of its own volume, and learns nothing of others, not even of its clone's parent."""
 
@@ -307,7 +308,6 @@ def test_a_certificate_for_one_volume(fresh_cluster, tmp_path):
         assert nbdinfo(name, f"--map={BITMAP}{bitmap}").returncode
 
 
-@pytest.mark.slow
 def test_a_lost_node(fresh_cluster, tmp_path):
     """The lists cover the changes right after a node has died, and after recovery."""
     cluster = start(fresh_cluster, tmp_path, 4, thin=True, redundancy="2:1")

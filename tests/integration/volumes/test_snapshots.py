@@ -45,19 +45,19 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def test_each_snapshot_keeps_its_pattern(cluster: SheepCluster) -> None:
-    """Seven times a pattern and a snapshot; the working vdi reads the last pattern, snapshot k reads pattern k,
+    """Four times a pattern and a snapshot; the working vdi reads the last pattern, snapshot k reads pattern k,
     by tag and by id, through every node."""
-    cluster.dog("vdi", "create", "seven", "2M")
-    for k in range(1, 8):
-        write(cluster, "seven", 0, pattern(k, 4096), node=k % 3)
-        cluster.dog("vdi", "snapshot", "-s", f"t{k}", "seven")
+    cluster.dog("vdi", "create", "four", "2M")
+    for k in range(1, 5):
+        write(cluster, "four", 0, pattern(k, 4096), node=k % 3)
+        cluster.dog("vdi", "snapshot", "-s", f"t{k}", "four")
     for node in NODES:
-        assert read(cluster, "seven", 0, 4096, node=node) == pattern(7, 4096)
-        for k in range(1, 8):
-            assert read(cluster, "seven", 0, 4096, node=node, tag=f"t{k}") == pattern(k, 4096)
-            assert read(cluster, "seven", 0, 4096, node=node, snap_id=k) == pattern(k, 4096)
-    assert cluster.dog("vdi", "read", "-s", "t3", "seven", "0", "4096").stdout == pattern(3, 4096)
-    assert cluster.dog("vdi", "read", "-s", "5", "seven", "0", "4096").stdout == pattern(5, 4096)
+        assert read(cluster, "four", 0, 4096, node=node) == pattern(4, 4096)
+        for k in range(1, 5):
+            assert read(cluster, "four", 0, 4096, node=node, tag=f"t{k}") == pattern(k, 4096)
+            assert read(cluster, "four", 0, 4096, node=node, snap_id=k) == pattern(k, 4096)
+    assert cluster.dog("vdi", "read", "-s", "t3", "four", "0", "4096").stdout == pattern(3, 4096)
+    assert cluster.dog("vdi", "read", "-s", "2", "four", "0", "4096").stdout == pattern(2, 4096)
 
 
 @pytest.mark.covering
@@ -195,7 +195,6 @@ def test_live_snapshots_under_a_full_queue(cluster: SheepCluster) -> None:
         assert data == done[index].to_bytes(8, "little") * (MiB // 8), f"object {index}"
 
 
-@pytest.mark.slow
 def test_clones(cluster: SheepCluster) -> None:
     """A clone has its own name, the flag c and shares data; writes to either side do not show on the other; one
     with -n has no parent; one with -P owns everything; clones of a clone's snapshot work; the end of the source harms

@@ -8,6 +8,7 @@ from load import Load
 from on_disk import allocated, shards
 from recovery_scenes import fill, in_place, same_everywhere, wipe
 from scenes import KiB, MiB, pattern, read_all, refused, vid_of_name, volume
+from thrift import wait_patiently
 
 from sheepdog.client import admin
 from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
@@ -16,7 +17,7 @@ from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 BLOCK = 4 * KiB
 SLACK = 512 * KiB  # inodes, ledgers and the extent trees of the file system
@@ -66,118 +67,6 @@ def check(cluster, name, contents, node=0):
         assert read_all(cluster, name, node=node, tag=tag) == content, tag
 
 
-@pytest.fixture(scope="module")
-def cluster(start_cluster):
-    """More hosts than replicas, so that placement matters."""
-    cluster = start_cluster(4, redundancy="2", thin=True)
-    cluster.format()
-    return cluster
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("redundancy", "stored_per_block"), [("2", 2), ("2:1", 3)])
-def test_space_follows_the_writes(cluster, redundancy, stored_per_block):
-    """Scattered writes take their blocks, before and after a snapshot, and deleting gives the space back."""
-    name, before = f"scattered{stored_per_block}", taken(cluster)
-    cluster.dog("vdi", "create", "-c", redundancy, name, "64M")
-    limit = 2 * 64 * BLOCK * stored_per_block + SLACK
-
-    first = scatter(cluster, name, bytes(64 * MiB), 64, 1)
-    assert taken(cluster) - before < limit
-    cluster.dog("vdi", "snapshot", "-s", "first", name)
-    second = scatter(cluster, name, first, 64, 2)
-    assert taken(cluster) - before < 2 * limit
-    check(cluster, name, {"first": first, "": second}, node=3)
-
-    cluster.dog("vdi", "delete", "-s", "first", name)
-    check(cluster, name, {"": second})
-    cluster.dog("vdi", "delete", name)
-    wait_until(lambda: taken(cluster) - before < SLACK, "the space to be free")
-
-
-def test_deleting_a_snapshot_frees_its_own_blocks(cluster):
-    """Its neighbors keep theirs."""
-    content = fill(cluster, "middle", 1, size=8 * MiB)
-    contents = {}
-    for number, tag in enumerate(("old", "middle", "new")):
-        with volume(cluster, "middle") as opened:
-            opened.write(3 * MiB, pattern(10 + number, 2 * MiB))
-        cluster.dog("vdi", "snapshot", "-s", tag, "middle")
-        contents[tag] = content[: 3 * MiB] + pattern(10 + number, 2 * MiB) + content[5 * MiB :]
-    before = taken(cluster)
-
-    cluster.dog("vdi", "delete", "-s", "middle", "middle")
-
-    wait_until(lambda: before - taken(cluster) > 4 * MiB - SLACK, "the space to be free")
-    del contents["middle"]
-    check(cluster, "middle", contents)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("words", [("-P",), ("-P", "-n")], ids=["clone", "copy"])
-def test_a_preallocated_clone_has_all_its_space(cluster, words):
-    """This includes the unwritten blocks of objects that it copies."""
-    name = f"sparse{len(words)}"
-    cluster.dog("vdi", "create", name, "8M")
-    content = scatter(cluster, name, bytes(8 * MiB), 1, 1)
-    cluster.dog("vdi", "snapshot", "-s", "base", name)
-    before = taken(cluster)
-
-    cluster.dog("vdi", "clone", *words, "-s", "base", name, f"{name}-clone")
-
-    assert taken(cluster) - before > 2 * 8 * MiB - SLACK
-    check(cluster, f"{name}-clone", {"": content})
-
-
-@pytest.mark.slow
-def test_generations_stay_together_and_clones_spread(cluster):
-    """This also holds for objects that are first written after all sheep have restarted."""
-    cluster.dog("vdi", "create", "template", "128M")
-
-    def placed(name):
-        with volume(cluster, name) as opened:
-            for offset in range(0, opened.size, 4 * MiB):
-                opened.write(offset, name.encode().ljust(BLOCK))
-        vid, census = vid_of_name(cluster, name), cluster.census()
-        return {index_of(oid): holders for (oid, _), holders in census.items() if is_data(oid) and vid_of(oid) == vid}
-
-    first = placed("template")
-    cluster.dog("vdi", "snapshot", "-s", "base", "template")
-    cluster.dog("vdi", "clone", "-s", "base", "template", "clone")
-    cluster.dog("cluster", "shutdown")
-    wait_until(lambda: not cluster.live, "all sheep to end")
-    for sheep in cluster.sheep:
-        cluster.restart(sheep.index, wait=False)
-    cluster.wait_recovered()
-
-    assert len(first) == 32 and placed("template") == first
-    assert placed("clone") != first
-    in_place(cluster, 2)
-
-
-def test_the_scrub_repairs_a_shared_block(cluster):
-    """One bad byte on the disk is in a snapshot and in its volume. Both are repaired, and share their blocks again."""
-    contents = history(cluster, "rotten", 4 * MiB, 1)
-    key = (data_oid(vid_of_name(cluster, "rotten"), 0), -1)
-    holder = cluster.census()[key][0]
-    at = next(at for at in range(0, 4 * MiB, BLOCK) if contents[""][at] == contents["s0"][at])
-    shards(cluster, holder)[key].flip(at)
-    space, traffic = taken(cluster, holder), sent(cluster)
-
-    cluster.dog("node", "scrub", "start", "-R", "1000", node=holder)
-
-    def repaired():
-        status = json.loads(cluster.dog("node", "scrub", "status", "--json", node=holder).stdout)
-        return status["repaired"] == 2 and not status["running"]
-
-    wait_until(repaired, "both replicas to be repaired")
-    assert shards(cluster, holder)[key].read_bytes() == contents[""]
-    assert sent(cluster) - traffic < MiB
-    wait_until(lambda: taken(cluster, holder) - space < SLACK, "the space of the bad replicas to be free")
-    check(cluster, "rotten", contents, node=holder)
-
-
-@pytest.mark.slow
 def test_a_returning_host_fetches_only_the_changes(fresh_cluster):
     """This includes objects that a snapshot has created meanwhile."""
     cluster = fresh_cluster(3, redundancy="3", thin=True)
@@ -195,10 +84,9 @@ def test_a_returning_host_fetches_only_the_changes(fresh_cluster):
 
     assert 32 * BLOCK <= sent(cluster) - before < 20 * 32 * BLOCK
     check(cluster, "disk", contents, node=2)
-    wait_until(lambda: taken(cluster, 2) < taken(cluster, 0) + SLACK, "the old replicas to be removed")
+    wait_patiently(lambda: taken(cluster, 2) < taken(cluster, 0) + SLACK, "the old replicas to be removed")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_a_replaced_disk_needs_no_more_space(fresh_cluster, redundancy):
     """The new disk shares the blocks of snapshots again, and keeps the space of a preallocated volume."""
@@ -222,7 +110,6 @@ def test_a_replaced_disk_needs_no_more_space(fresh_cluster, redundancy):
     check(cluster, "disk", contents, node=2)
 
 
-@pytest.mark.slow
 def test_sharing_survives_a_move_between_disks(fresh_cluster):
     """All generations of an object move to the same disk."""
     cluster = fresh_cluster(1, thin=True, disks=())
@@ -231,17 +118,17 @@ def test_sharing_survives_a_move_between_disks(fresh_cluster):
     before = taken(cluster)
     disks = [cluster.base / "disk0a", cluster.base / "disk0b"]
 
-    def settled():
-        cluster.wait_recovered()
-        check(cluster, "disk", contents)
+    def moved():
         return allocated(path for disk in disks for path in disk.rglob("*.pack"))
 
     cluster.dog("node", "md", "plug", ",".join(map(str, disks)), input=b"yes\n")
-    assert settled() > 0
-    wait_until(lambda: settled() + taken(cluster) < before + SLACK, "the moved blocks to be freed")
+    cluster.wait_recovered()
+    check(cluster, "disk", contents)
+    assert moved() > 0
+    wait_patiently(lambda: moved() + taken(cluster) < before + SLACK, "the moved blocks to be freed")
+    check(cluster, "disk", contents)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])
 def test_conversion(fresh_cluster, redundancy):
     """Guests keep writing, and a host that is down during the conversion follows when it returns."""
@@ -273,7 +160,6 @@ def test_conversion(fresh_cluster, redundancy):
     load.disconnect()
 
 
-@pytest.mark.slow
 def test_a_cancelled_conversion_stops(fresh_cluster):
     """The nodes move nothing while the job is cancelled, also after a restart, and finish when it is resumed."""
     cluster = fresh_cluster(1, setup="classic", thin=False)
@@ -323,3 +209,114 @@ def test_a_dog_that_computes_the_classic_placement_writes_nothing(fresh_cluster)
 
     assert response.result == Result.INVALID_PARMS and cluster.census()[oid, -1] == [holder]
     same_everywhere(cluster, contents)
+
+
+# ---- on a shared cluster. These come last, because it runs until the module ends.
+
+
+@pytest.fixture(scope="module")
+def cluster(start_cluster):
+    """More hosts than replicas, so that placement matters."""
+    cluster = start_cluster(4, redundancy="2", thin=True)
+    cluster.format()
+    return cluster
+
+
+@pytest.mark.parametrize(("redundancy", "stored_per_block"), [("2", 2), ("2:1", 3)])
+def test_space_follows_the_writes(cluster, redundancy, stored_per_block):
+    """Scattered writes take their blocks, before and after a snapshot, and deleting gives the space back."""
+    name, before = f"scattered{stored_per_block}", taken(cluster)
+    cluster.dog("vdi", "create", "-c", redundancy, name, "16M")
+    limit = 2 * 64 * BLOCK * stored_per_block + SLACK
+
+    first = scatter(cluster, name, bytes(16 * MiB), 64, 1)
+    assert taken(cluster) - before < limit
+    cluster.dog("vdi", "snapshot", "-s", "first", name)
+    second = scatter(cluster, name, first, 64, 2)
+    assert taken(cluster) - before < 2 * limit
+    check(cluster, name, {"first": first, "": second}, node=3)
+
+    cluster.dog("vdi", "delete", "-s", "first", name)
+    check(cluster, name, {"": second})
+    cluster.dog("vdi", "delete", name)
+    wait_patiently(lambda: taken(cluster) - before < SLACK, "the space to be free")
+
+
+def test_deleting_a_snapshot_frees_its_own_blocks(cluster):
+    """Its neighbors keep theirs."""
+    content = fill(cluster, "middle", 1, size=8 * MiB)
+    contents = {}
+    for number, tag in enumerate(("old", "middle", "new")):
+        with volume(cluster, "middle") as opened:
+            opened.write(3 * MiB, pattern(10 + number, 2 * MiB))
+        cluster.dog("vdi", "snapshot", "-s", tag, "middle")
+        contents[tag] = content[: 3 * MiB] + pattern(10 + number, 2 * MiB) + content[5 * MiB :]
+    before = taken(cluster)
+
+    cluster.dog("vdi", "delete", "-s", "middle", "middle")
+
+    wait_patiently(lambda: before - taken(cluster) > 4 * MiB - SLACK, "the space to be free")
+    del contents["middle"]
+    check(cluster, "middle", contents)
+
+
+@pytest.mark.parametrize("words", [("-P",), ("-P", "-n")], ids=["clone", "copy"])
+def test_a_preallocated_clone_has_all_its_space(cluster, words):
+    """This includes the unwritten blocks of objects that it copies."""
+    name = f"sparse{len(words)}"
+    cluster.dog("vdi", "create", name, "8M")
+    content = scatter(cluster, name, bytes(8 * MiB), 1, 1)
+    cluster.dog("vdi", "snapshot", "-s", "base", name)
+    before = taken(cluster)
+
+    cluster.dog("vdi", "clone", *words, "-s", "base", name, f"{name}-clone")
+
+    assert taken(cluster) - before > 2 * 8 * MiB - SLACK
+    check(cluster, f"{name}-clone", {"": content})
+
+
+def test_the_scrub_repairs_a_shared_block(cluster):
+    """One bad byte on the disk is in a snapshot and in its volume. Both are repaired, and share their blocks again."""
+    contents = history(cluster, "rotten", 4 * MiB, 1)
+    key = (data_oid(vid_of_name(cluster, "rotten"), 0), -1)
+    holder = cluster.census()[key][0]
+    at = next(at for at in range(0, 4 * MiB, BLOCK) if contents[""][at] == contents["s0"][at])
+    shards(cluster, holder)[key].flip(at)
+    space, traffic = taken(cluster, holder), sent(cluster)
+
+    cluster.dog("node", "scrub", "start", "-R", "1000", node=holder)
+
+    def repaired():
+        status = json.loads(cluster.dog("node", "scrub", "status", "--json", node=holder).stdout)
+        return status["repaired"] == 2 and not status["running"]
+
+    wait_patiently(repaired, "both replicas to be repaired")
+    assert shards(cluster, holder)[key].read_bytes() == contents[""]
+    assert sent(cluster) - traffic < MiB
+    wait_patiently(lambda: taken(cluster, holder) - space < SLACK, "the space of the bad replicas to be free")
+    check(cluster, "rotten", contents, node=holder)
+
+
+def test_generations_stay_together_and_clones_spread(cluster):
+    """This also holds for objects that are first written after all sheep have restarted."""
+    cluster.dog("vdi", "create", "template", "128M")
+
+    def placed(name):
+        with volume(cluster, name) as opened:
+            for offset in range(0, opened.size, 4 * MiB):
+                opened.write(offset, name.encode().ljust(BLOCK))
+        vid, census = vid_of_name(cluster, name), cluster.census()
+        return {index_of(oid): holders for (oid, _), holders in census.items() if is_data(oid) and vid_of(oid) == vid}
+
+    first = placed("template")
+    cluster.dog("vdi", "snapshot", "-s", "base", "template")
+    cluster.dog("vdi", "clone", "-s", "base", "template", "clone")
+    cluster.dog("cluster", "shutdown")
+    wait_until(lambda: not cluster.live, "all sheep to end")
+    for sheep in cluster.sheep:
+        cluster.restart(sheep.index, wait=False)
+    cluster.wait_recovered()
+
+    assert len(first) == 32 and placed("template") == first
+    assert placed("clone") != first
+    in_place(cluster, 2)

@@ -336,7 +336,8 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     return cluster
 
 
-def test_volumes_against_a_model(cluster: SheepCluster) -> None:
+@pytest.mark.parametrize("examples", [-(-EXAMPLES // 2), EXAMPLES], ids=["half", "all"])
+def test_volumes_against_a_model(cluster: SheepCluster, examples: int) -> None:
     """VDI, SNAP, GC: whatever is done in whatever order, every volume and snapshot reads what the model says after each
     step, exactly the data objects and ledgers that it needs are stored, and nothing is left once all are deleted."""
 
@@ -348,7 +349,7 @@ def test_volumes_against_a_model(cluster: SheepCluster) -> None:
     run_state_machine_as_test(
         seed(SEED)(Machine),
         settings=settings(
-            max_examples=EXAMPLES,
+            max_examples=examples,
             stateful_step_count=STEPS,
             deadline=None,
             database=None,

@@ -3,11 +3,11 @@
 import json
 
 import pytest
+from thrift import wait_patiently
 
 from sheepdog.client.volume import Volume
-from sheepdog.testing.processes.cluster import wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB, BLOCK = 1 << 20, 4096
 
@@ -30,4 +30,4 @@ def test_list(sheep_cluster):
         for offset in (0, MiB, 40 * MiB):
             volume.write(offset, b"x" * BLOCK)
     # A figure that does not arrive in time is null, and the cluster rests between two measurements.
-    wait_until(lambda: listed() == [(8 * MiB, 3 * BLOCK, 3 * BLOCK)], "the three blocks", timeout_s=120)
+    wait_patiently(lambda: listed() == [(8 * MiB, 3 * BLOCK, 3 * BLOCK)], "the three blocks", timeout_s=120)

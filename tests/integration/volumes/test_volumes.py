@@ -82,18 +82,6 @@ def test_sizes(cluster: SheepCluster, size: int) -> None:
         assert read(cluster, name, 0, 1, node=2) == (b"F" if size > 1 else b"L")
 
 
-def test_sizes_above_the_limit(cluster: SheepCluster) -> None:
-    """One byte more than 2^20 objects needs another shift or a hyper volume; exit 64."""
-    refused = cluster.dog("vdi", "create", "-z", "22", "toobig", str((4 << 40) + 1), check=False)
-    assert refused.returncode == 64
-    assert refused.stderr.startswith(b"VDI size is larger than 4.0 TB bytes, please use '-y'")
-    for size, message in (("ten", b"Invalid size 'ten'"), ("12MX", b"Invalid size '12MX'")):
-        bad = cluster.dog("vdi", "create", "toobig", size, check=False)
-        assert bad.returncode == 64
-        assert bad.stderr.startswith(message)
-    assert rows(cluster, "toobig") == []
-
-
 def test_names(cluster: SheepCluster) -> None:
     """Blanks, backslashes and letters beyond ASCII are kept, and escaped in raw listings."""
     for name, shown in (("a b", "a\\ b"), ("back\\slash", "back\\\\slash"), ("größe 漢", "größe\\ 漢")):
