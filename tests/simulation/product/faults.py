@@ -1,5 +1,7 @@
 """The faults. Each is a method that runs in a thread of its own, and returns when the fault is over."""
 
+from sheepdog_cli.sheep.setup.files import RESUME_AFTER_S
+
 from . import limits
 from .hosts import PORT, RAFT_PORT
 from .plan import FAULTS, WITNESS
@@ -76,10 +78,14 @@ class Faults:
             host.restore_power()
 
     def outage(self, host):
+        """Sometimes one host returns so late that the others may continue without it."""
         hosts = list(self.world.hosts)
+        late = self.random.random() < 0.2 and limits.may_expose(self.world, {host.name}, damage=False)
+        if late:
+            self.world.exposed.add(host.name)
         self._strike(host, "power cut on all hosts", lambda: self._cut(*hosts))
-        for one in self.random.sample(hosts, len(hosts)):
-            sleep(self.random.choice((0, 0.1, 1)))
+        for one in sorted(self.random.sample(hosts, len(hosts)), key=lambda one: late and one is host):
+            sleep(RESUME_AFTER_S + 10 if late and one is host else self.random.choice((0, 0.1, 1)))
             self.world.note(f"{one.name} has power")
             one.restore_power()
 
@@ -198,10 +204,11 @@ class Faults:
     def bad_bits(self, host):
         def flip():
             for path, file in self._victims(host, bit=True):
-                page = self.random.choice([page for page, content in sorted(file.pages.items()) if any(content)])
-                offset = page * PAGE + self.random.randrange(len(file.pages[page].rstrip(b"\0")))
-                self.world.note(f"bad bit in {host.name}:{path} at {offset}")
-                file.flip_bit(offset)
+                pages = [page for page, content in sorted(file.pages.items()) if any(content)]
+                for page in self.random.sample(pages, self.random.choice((1, len(pages) // 4 + 1))):
+                    offset = page * PAGE + self.random.randrange(len(file.pages[page].rstrip(b"\0")))
+                    self.world.note(f"bad bit in {host.name}:{path} at {offset}")
+                    file.flip_bit(offset)
 
         self._damage(host, flip)
 

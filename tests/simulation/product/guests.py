@@ -16,7 +16,7 @@ from .system.kernel import Process, Waiters, kernel, sleep
 
 REACH = 12  # blocks on each side of a boundary
 LENGTHS = (1, 1, 1, 1, 2, 3, 4, 8, 20)  # in blocks; the largest bypass the write log
-STALL_S = 250.0  # longer than all faults of a round and the healing after them
+STALL_S = 300.0  # longer than all faults of a round and the healing after them
 KINDS = {nbd.WRITE: 12, nbd.READ: 7, nbd.FLUSH: 1, nbd.TRIM: 1, nbd.WRITE_ZEROES: 1}
 
 

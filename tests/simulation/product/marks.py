@@ -22,6 +22,10 @@ LOGGED = {
     "a node joins again": r"the session with the cluster ended",
     "a follower becomes a voter": r"becomes a raft voter",
     "a voter has lost entries": r"the raft log in %s has lost entries",
+    "the cluster continues without a host": r"the cluster continues without",
+    "a bad block is repaired": r"was repaired on node",
+    "a write to shards is rolled back": r"rolling back a write",
+    "replicas are resynced": r"was resynced",
     "a voter cannot write": r"this voter stops responding",
 }
 ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run to run

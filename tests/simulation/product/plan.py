@@ -26,6 +26,7 @@ class Plan:
     :param block_bytes: the unit of the guests' requests.
     :param log_bytes: of a node's write log.
     :param raft_entries: a Raft server takes a snapshot after so many.
+    :param period_s: of a node's upkeep, in which objects become idle and records of writes expire.
     :param survivals: for each power cut, one of these is the probability that something unflushed survives.
     :param planted: the name of a bug in ``planted``.
     """
@@ -42,6 +43,7 @@ class Plan:
     log_bytes: int
     raft_entries: int
     cache_misses: float
+    period_s: float
     survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
     planted: str = ""
 
@@ -71,6 +73,7 @@ class Plan:
             log_bytes=chance.choice((512 * KiB, 512 * KiB, 4 * MiB)),
             raft_entries=chance.choice((40, 200, 5000)),
             cache_misses=chance.choice((0.0, 0.1, 0.9)),
+            period_s=chance.choice((2.0, 2.0, 30.0)),
         )
         return replace(plan, **fixed)
 

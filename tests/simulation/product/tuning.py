@@ -9,6 +9,8 @@ import xxhash
 
 from sheepdog import plugins
 from sheepdog.daemon import process
+from sheepdog.daemon.objects import settler
+from sheepdog.daemon.scrub import scrub
 from sheepdog.daemon.storage import opening
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
@@ -68,6 +70,9 @@ def prepare():
 def tune(plan):
     _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
+    _replace(settler, "LONG_PERIOD_S", plan.period_s)
+    _replace(scrub, "UPKEEP_S", plan.period_s)
+    _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
     _replace(driver, "BEATS", 4)
     _replace(voting, "HEARTBEATS", 3)
     _replace(keyring, "_fernet", lambda _, cipher=NoCipher(): cipher)  # noqa: B008  one is enough

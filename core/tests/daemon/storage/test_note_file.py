@@ -23,3 +23,14 @@ def test_flush_waits_for_a_running_flush(tmp_path, monkeypatch):
     notes.close()
 
     assert overtook == [False]
+
+
+def test_a_new_file_has_its_size_durably(tmp_path, monkeypatch):
+    """After a power loss, an empty file would count as lost, and the node would distrust all its objects."""
+    flushed_sizes = []
+    monkeypatch.setattr(os, "fsync", lambda fd: flushed_sizes.append(os.fstat(fd).st_size))
+
+    for _ in range(2):
+        NoteFile(str(tmp_path / "notes"), 4096).close()
+
+    assert flushed_sizes == [4096]
