@@ -13,7 +13,7 @@ import pytest
 from .product.plan import DATA_DISK, PLAIN, TWO_DISKS, TWO_NODES, WITNESS, Plan
 from .product.runner import CHECKOUT, Runner
 
-SEEDS = range(12)
+SEEDS = range(32)
 THREE, TWO = (PLAIN,) * 3, (PLAIN, PLAIN, WITNESS)
 SMALL = {"rounds": 1, "object_bytes": 1 << 20, "commands": ("snapshot",)}
 
