@@ -74,3 +74,14 @@ def test_a_classic_directory_has_no_copies(tmp_path):
     write_state_file(str(tmp_path), "identity", NEW)
 
     assert os.listdir(tmp_path) == ["identity"] and ATTRIBUTE not in os.listxattr(tmp_path / "identity")
+
+
+def test_a_wrong_bit_counts_as_damage_without_a_copy(base):
+    """A power loss has emptied the copy, which is not flushed. The seal still shows that the file is wrong."""
+    os.truncate(base / "copies/identity", 0)
+    assert read_state_file(str(base), "identity") == NEW
+
+    flip(base / "identity")
+
+    with pytest.raises(OSError, match="damaged"):
+        read_state_file(str(base), "identity")

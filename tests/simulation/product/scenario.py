@@ -92,6 +92,9 @@ class Scenario:
                     self.world.note(f"the operator removes the Raft log of {node.name}")
                     for path in {path for path, _ in host.node_files()}.intersection(found.groups()):
                         host.remove(path)
+                elif found := re.search(r"(/srv/[\w/.]+)(?:: it)? is damaged.* [Dd]elete it", said):
+                    self.world.note(f"the operator removes {host.name}:{found[1]}")
+                    host.remove(found[1])
                 elif found := re.search(rf"touch (/\S+/{ACCEPT_FILE})", said):
                     self.world.note(f"the operator creates {host.name}:{found[1]}")
                     host.write(found[1], "")

@@ -3,13 +3,15 @@
 Their formats are released, and most have no room for a checksum. A *seal* in an extended attribute therefore has the
 checksum and a serial number, and the file in ``copies/`` has the same seal in front of the same content. A reader takes
 the copy if the file is missing, damaged or older, but not if it is merely inaccessible. A file without a seal counts
-if it can be parsed, because an earlier release or the operator has written it.
+if it can be parsed, because an earlier release or the operator has written it. One that does not match its seal
+never counts, because a wrong bit often leaves it parsable, and a power loss may have taken its unflushed copy.
 
 Nothing is sealed or copied while the directory ``copies`` does not exist, as in a classic cluster.
 """
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import logging
@@ -51,6 +53,10 @@ _numbers = itertools.count()
 
 def _copy_path(base: str, name: str) -> str:
     return os.path.join(base, COPIES, name.replace("/", "-"))
+
+
+def _has_copies(base: str) -> bool:
+    return os.path.isdir(os.path.join(base, COPIES))
 
 
 def _seal(serial: int, data: bytes) -> bytes:
@@ -107,6 +113,8 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
         if serial and not is_inaccessible(error):  # the copy is not flushed, and may be older
             return copy, f"cannot be read ({error.strerror})"
         raise
+    if not serial and seal and not _serial(seal, data) and _parses(name, data) and _has_copies(base):
+        raise OSError(errno.EBADMSG, "it is damaged, and has no intact copy; delete it to start without it")
     if not serial or data == copy:
         return data, ""
     if not seal:
@@ -118,7 +126,7 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
 def read_state_file(base: str, name: str) -> bytes | None:
     """The content of the file or of its copy; ``None`` if there is neither. Changes nothing.
 
-    :raises OSError: the file is inaccessible, or it cannot be read and has no copy.
+    :raises OSError: the file is inaccessible, or it is unreadable or damaged and has no copy.
     """
     return _choose(base, name)[0]
 
@@ -149,7 +157,7 @@ def write_state_file(
     """
     path, seal = os.path.join(base, name), b""
     temporary = f"{path}.{next(_numbers)}{TEMPORARY}"  # two threads may write the same file
-    if (name in PARSERS or name.startswith("epoch/")) and os.path.isdir(os.path.join(base, COPIES)):
+    if (name in PARSERS or name.startswith("epoch/")) and _has_copies(base):
         seal = _seal(_read_copy(base, name)[0] + 1, data)
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
@@ -216,7 +224,7 @@ def refresh_copy(base: str, name: str) -> None:
     path, (serial, copy) = os.path.join(base, name), _read_copy(base, name)
     with suppress(OSError):
         former, data = _read_file(path)
-        if os.path.isdir(os.path.join(base, COPIES)) and not (serial and (former, data) == (_seal(serial, copy), copy)):
+        if _has_copies(base) and not (serial and (former, data) == (_seal(serial, copy), copy)):
             seal = _seal(serial + 1, data)
             with suppress(OSError):
                 os.setxattr(path, ATTRIBUTE, seal)
