@@ -12,6 +12,7 @@ import pytest
 
 from sheepdog.daemon.storage.small_writes import ROOM_BYTES
 from sheepdog.testing.processes.server import missing_service
+from sheepdog.toolkit import linux
 
 from . import table
 from .guest_requests import measure
@@ -45,7 +46,7 @@ def require_usual_paths(directory):
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_DIRECT))
         with path.open("rb") as file:
-            os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
+            linux.read_cached(file.fileno(), memoryview(bytearray(1)), 0)
     except OSError as error:
         pytest.skip(f"the file system of {directory} lacks O_DIRECT or RWF_NOWAIT: {error}")
     if shutil.disk_usage(directory).free < 2 * ROOM_BYTES:

@@ -111,6 +111,30 @@ async def test_only_changed_blocks_move(make_store, moved, policy, spare, away, 
         assert moved["bytes"] < FEW_BYTES
 
 
+async def test_sources_that_learn_of_the_epoch_late(make_store, monkeypatch, moved):
+    """They mark their misplaced shards stale between the fingerprints and the blocks, and still only blocks move."""
+    async with scene(make_store, FOUR_TWO, spare=0) as made:
+        await made.absence({0, 4}, 5000)
+        sources, news, ask = [made.holders[at] for at in (1, 2, 3, 5)], [], Asker.ask_ranges
+        for number in sources:
+            recovery = made.world.sheep[number].recovery
+            tell = recovery.membership_changed
+            monkeypatch.setattr(recovery, "membership_changed", lambda *given, tell=tell: news.append((tell, given)))
+
+        async def after_the_news(*arguments):
+            while news:
+                tell, given = news.pop()
+                tell(*given)
+            await until(lambda: not any(made.world.has(number, made.oid, at) for at, number in enumerate(sources)))
+            return await ask(*arguments)
+
+        monkeypatch.setattr(Asker, "ask_ranges", after_the_news)
+        moved.clear()
+        await made.returned()
+
+        assert moved["bytes"] < 2 * FEW_BYTES  # the fingerprints travel twice
+
+
 @pytest.mark.parametrize("trouble", ["old node", "stale version gone", "wrong source"])
 async def test_whole_shards_are_the_fallback(make_store, monkeypatch, moved, trouble):
     """When a patch cannot be made, applied or trusted, the shard is still rebuilt correctly."""

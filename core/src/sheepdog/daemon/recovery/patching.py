@@ -45,6 +45,10 @@ def _has_fingerprints(placement: Placement) -> bool:
     return fingerprints.AVAILABLE and linear and worth_comparing(size) and not size & INSIDE
 
 
+class _SourceMoved(Exception):
+    """A node has marked its shard stale since it gave the fingerprints, so the shard has another version now."""
+
+
 class Patcher:
     """Of one sheep."""
 
@@ -72,10 +76,14 @@ class Patcher:
         relatives = await self._relatives(oid, placement, [index for index in stale if index not in versions])
         if relatives is None:
             return None
-        try:
-            return await self._plan(oid, placement, versions, stale, relatives)
-        except NotUnderstood:
-            return None
+        for _ in range(placement.scheme.shards_to_read + 1):  # each source moves at most once
+            try:
+                return await self._plan(oid, placement, versions, stale, relatives)
+            except _SourceMoved:
+                continue
+            except NotUnderstood:
+                break
+        return None
 
     async def disagree(self, oid: int, placement: Placement) -> bool:
         """Whether the fingerprints show that the live shards do not fit together, as they do during a write, too."""
@@ -152,7 +160,10 @@ class Patcher:
     async def _blocks(
         self, oid: int, placement: Placement, found: Found, blocks: list[int], right: Mapping[int, Buffer]
     ) -> dict[int, dict[int, Buffer]] | None:
-        """These blocks of each shard in ``right``, checked by its fingerprints; ``None`` if that fails."""
+        """These blocks of each shard in ``right``, checked by its fingerprints; ``None`` if that fails.
+
+        :raises _SourceMoved: a shard that was live cannot be read as such any more.
+        """
         scheme, size = placement.scheme, placement.shard_bytes
         runs = runs_of(blocks, size)
         if not blocks:
@@ -162,6 +173,8 @@ class Patcher:
         parts = await each(
             {at: partial(read, node, ShardKey(oid, at), placement, version, runs) for at, (node, version) in sources}
         )
+        if any(parts[at] is None and version == LIVE for at, (_, version) in sources):
+            raise _SourceMoved
         data = {index: part for index, part in parts.items() if part is not None}
         printer = self._finder.fingerprinter(oid, placement)
 
