@@ -99,6 +99,7 @@ logger = logging.getLogger(__name__)
 
 DRAIN_S = 10.0  # requests in flight get this long to end when the sheep stops
 COMMANDS_S = 0.1  # and commands, if it serves no objects meanwhile
+FRONT_END_S = 0.001  # any pause lets a cancelled front end run
 REST_S = 30.0  # without requests
 AWAITED_MAX = 3  # so many missing sheep are named to the supervisor
 
@@ -470,8 +471,9 @@ class Sheep:
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]
-                for front_end in self.parts.front_ends:
-                    bound = await tasks.start(front_end.serve, context)
+                front_scopes = [anyio.CancelScope() for _ in self.parts.front_ends]
+                for front_end, scope in zip(self.parts.front_ends, front_scopes, strict=True):
+                    bound = await tasks.start(_serve_in, scope, front_end, context)
                     addresses.extend(bound)
                     ports.append((bound, front_end.permits))
                 for sentence in sentences(ports):
@@ -490,6 +492,11 @@ class Sheep:
                     await self.control.membership.known.save()
                     await self.control.settings.settle()
                 await self.directories.generations.finish()
+                # Requests that still wait fail with the other tasks. The front ends must know by then that the node
+                # stops, or they would pass those errors on to the guests.
+                for scope in front_scopes:
+                    scope.cancel()
+                    await anyio.sleep(FRONT_END_S)
                 tasks.cancel_scope.cancel()
             self.server.close()
             self.peers.close()
@@ -547,3 +554,10 @@ class Sheep:
             before, served = served, self.stats.requests()
             if served == before:
                 await self.parts.services.executor.run(self.parts.resting)
+
+
+async def _serve_in(
+    scope: anyio.CancelScope, front_end: FrontEnd, context: FrontEndContext, *, task_status: TaskStatus[tuple[str, ...]]
+) -> None:
+    with scope:
+        await front_end.serve(context, task_status=task_status)
