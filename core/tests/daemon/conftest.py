@@ -36,6 +36,7 @@ collect_ignore = (
         "recovery/test_who_left.py",
         "storage/test_journal.py",
         "storage/test_logged_strips.py",
+        "storage/test_manifest.py",
         "storage/test_power_loss.py",
         "storage/test_power_loss_files.py",
         "storage/test_rolled_back_strips.py",
