@@ -115,7 +115,7 @@ async def test_early_return(voters):
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_all_return(voters):
-    """After all members died at once nobody is left to report them; they come back all the same."""
+    """Members that all died at once can rejoin, although no member is left to report them dead."""
     options = f"{voters.text},timeout=1500"
     async with driver_cluster("sheepdog_cluster_raft", options, backend="uvloop", pause_s=2.5) as cluster:
         victims = [await cluster.spawn_killable(kit_node(i)) for i in range(2)]
@@ -134,7 +134,7 @@ async def test_all_return(voters):
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_members_that_vote(tmp_path, ports):
-    """Three sheep are all there is: the leader is killed, the others go on, and it comes back with its log."""
+    """With three sheep that all vote, the others continue when the leader is killed, and it returns with its log."""
     addresses = [f"127.0.0.1:{port}" for port in hold_ports(3, ports)]
     (tmp_path / "secret").write_text(SECRET)
 
@@ -234,7 +234,7 @@ async def test_full_disk(tmp_path, make_voters, count):
 
 @pytest.mark.anyio
 async def test_partition(voters):
-    """A voter that is cut off stops in time and knows that it is lost; the majority sees it leave once and goes on."""
+    """A partitioned voter stops in time and knows that it is lost; the majority sees it leave once and continues."""
     driver = RaftDriver(replace(voters.options(0), timeout_s=1.5))
     await anyio.to_thread.run_sync(voters.stop, 0)
     async with anyio.create_task_group() as tasks:
@@ -326,7 +326,7 @@ async def test_former_session_outlasts_the_join_timeout(voters):
 
 @pytest.mark.anyio
 async def test_password(voters):
-    """Who has another secret gets no answer, as if nobody were there."""
+    """A node with another secret gets no answer, as if no server were running."""
     async with anyio.create_task_group() as tasks:
         member = SessionMember(kit_node(0))
         await member.start(tasks, follower(voters), b"")
@@ -357,7 +357,7 @@ def closed(connection: socket.socket) -> bool:
 
 
 def test_hostile_bytes(voters, tmp_path):
-    """Bytes of somebody without the secret are never unpickled, never kept in mass, and cost the connection."""
+    """Bytes from a peer without the secret are never unpickled or buffered in bulk, and close the connection."""
     host, _, port = voters.addresses[0].rpartition(":")
     pickled = zlib.compress(pickle.dumps(Bomb(str(tmp_path / "executed"))))
     attacks = [
@@ -441,8 +441,8 @@ async def test_repeated_and_late_entries(voters):
             record_entry(GroupState.send_record(theirs, 7, b"ghost")),
             record_entry(GroupState.join_record(GroupMember(theirs, gone.node), b"ghost")),
             record_entry(b"garbage"),
-            cbor2.dumps([1, 2, mine]),  # a beat that says nothing
-            death_entry(mine, 0),  # void: signs of life came after that
+            cbor2.dumps([1, 2, mine]),  # a heartbeat without its fields
+            death_entry(mine, 0),  # void, because later heartbeats are in the log
             b"\xff" * 10,
         ):
             member.session._send(entry)
@@ -456,7 +456,7 @@ async def test_repeated_and_late_entries(voters):
 
 @pytest.mark.anyio
 async def test_copies_that_differ(voters):
-    """A member whose copy of the log is not that of the others stops, and can come back; the others go on."""
+    """A member whose copy of the log differs from the others' stops and can rejoin; the others continue."""
     driver = follower(voters, 1.5)  # heartbeats carry the digests
     async with anyio.create_task_group() as tasks:
         members = await start_members(tasks, 3, lambda: driver)

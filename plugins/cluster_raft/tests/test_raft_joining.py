@@ -115,7 +115,7 @@ async def test_by_a_follower(voters, ports, mixed):
         status = await second.status()
         await first.leave()
         if mixed:
-            await anyio.to_thread.run_sync(voters.stop, 2)  # of those that it was told of, nobody is left
+            await anyio.to_thread.run_sync(voters.stop, 2)  # none of its configured servers is left
         await second.leave()
         again = SessionMember(kit_node(1))
         await again.start(tasks, driver, b"")
@@ -199,7 +199,7 @@ async def test_wrong_secret(voter, ports):
 
 @pytest.mark.anyio
 async def test_no_server(voter, ports):
-    """A follower answers who votes and nothing else: whoever takes it for a voter is sent away."""
+    """A follower only answers who votes, and disconnects a server that treats it as a voter."""
     address = f"127.0.0.1:{hold_ports(1, ports)[0]}"
     async with anyio.create_task_group() as tasks:
         member = SessionMember(kit_node(0))
@@ -221,7 +221,7 @@ async def test_no_server(voter, ports):
 
 @pytest.mark.anyio
 async def test_taken_port(voter, ports, caplog):
-    """A follower whose port is taken is a member all the same, says so, and answers as soon as the port is free."""
+    """A follower whose port is in use joins anyway, logs a warning, and answers as soon as the port is free."""
     (port,) = hold_ports(1, ports)
     with caplog.at_level(logging.WARNING), socket.create_server(("127.0.0.1", port)) as taken:
         address = f"127.0.0.1:{port}"
@@ -260,7 +260,7 @@ async def test_listens_again(voter):
         (["10.0.0.1:1"], {"10.0.0.1:1": ABC, "a:1": ABC}, [ABC]),
         # a follower of a follower
         (["g:1"], {"g:1": ["f:1"], "f:1": ABC, "b:1": ABC}, [ABC]),
-        # nobody who votes
+        # no voter is found
         (["f:1", "g:1"], {"f:1": ["g:1"], "g:1": ["f:1"]}, []),
         (["f:1"], {}, []),
     ],
@@ -333,7 +333,7 @@ def test_no_place_for_a_vote():
 
 
 class Impostor:
-    """A server without the secret that sends for ever to whoever comes, and counts."""
+    """A server without the secret that sends endlessly to each client, and counts the bytes."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -368,7 +368,7 @@ class Impostor:
 
 @pytest.mark.anyio
 async def test_impostor(ports):
-    """Somebody at the address of a member who does not know the secret cannot make us keep what he sends."""
+    """A peer without the secret at the address of a member cannot make the server buffer what it sends."""
     impostor = Impostor(ports)
     follower = Server(RaftOptions((impostor.address,), SECRET, "none"))
     assert await anyio.to_thread.run_sync(ask, impostor.address, Keyring(SECRET)) is None

@@ -60,7 +60,7 @@ def test_everything_comes_back(tmp_path):
 
 
 def test_not_synced(tmp_path):
-    """What nobody was told of may be lost; nothing else is."""
+    """Only changes that were not synced may be lost."""
     journal = filled(tmp_path)
     journal.add(b"late", 7, 1)
     journal.setCurrentTerm(8, None)
@@ -177,7 +177,7 @@ def test_full_disk(tmp_path, restart):
 
 @pytest.mark.parametrize("broken", ["pwrite", "fdatasync"])
 def test_disk_error(tmp_path, monkeypatch, caplog, broken):
-    """After an error nobody knows what the disk has, so everything is written again, and only then counts as stored."""
+    """After an error the file's content is unknown, so ``sync`` only succeeds once it has rewritten everything."""
 
     def failing(*_: object) -> int:
         raise OSError(errno.EIO, "Input/output error")
@@ -269,7 +269,7 @@ def test_an_unreadable_file_is_damage(tmp_path, name):
 
 
 def test_an_unusable_spare_is_replaced(tmp_path):
-    """Nobody needs its content."""
+    """The content of a spare is not needed."""
     filled(tmp_path).close()
     (tmp_path / "journal.spare").unlink()
     (tmp_path / "journal.spare").mkdir()

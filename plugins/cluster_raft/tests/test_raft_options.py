@@ -57,8 +57,7 @@ def test_same_options_everywhere(secret, host, voter):
     ],
 )
 def test_where_it_listens(secret, text, host, expected):
-    """Everybody can be asked: where the list says, or where it is told to listen, or where it announces itself, at the
-    port of the first peer."""
+    """Every sheep listens: at its address in the list, at ``listen=``, or on its host at the first peer's port."""
     assert RaftOptions.parse(f"{text},{secret}", "/store").placed(host).answers_at == expected
 
 

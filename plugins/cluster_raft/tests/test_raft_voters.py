@@ -96,7 +96,7 @@ def herd(tmp_path, ports):
 @pytest.mark.anyio
 @pytest.mark.parametrize("which", ["leader", "other"])
 async def test_replace_a_living_voter(herd, which):
-    """The one that goes and the one that comes stay members, and nobody misses or repeats anything meanwhile."""
+    """The old and the new voter stay members, and no member misses or repeats a message meanwhile."""
     async with herd(4) as sheep:
         await sheep.all(0, 1, 2)
         await sheep.start(3)
@@ -251,7 +251,7 @@ async def test_two_at_once(herd):
 @pytest.mark.parametrize("role", ["voter", "follower"])
 async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcomer):
     """A member misses that another one becomes a voter, and that one leads: it catches up and stays a member."""
-    monkeypatch.setitem(globals(), "TIMEOUT_S", 300.0)  # no session ends, which would mend it, and none beats
+    monkeypatch.setitem(globals(), "TIMEOUT_S", 300.0)  # no heartbeats or expired sessions hide the fault
     async with herd(5) as sheep:
         # Of two voters the one with the greater address connects.
         sheep.addresses.sort(reverse=newcomer != "connects")
@@ -264,7 +264,7 @@ async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcome
         log = sheep.members[deaf].session._running._log
         transport = log._SyncObj__transport
         hear = transport._onMessageReceivedCallback
-        log._SyncObj__generateRaftTimeout = lambda: math.inf  # after an election somebody else might lead
+        log._SyncObj__generateRaftTimeout = lambda: math.inf  # an election might choose another leader
         await settle(members, b"all have all")  # of what was before, a new voter can give only a snapshot
         transport.setOnMessageReceivedCallback(lambda *_: None)
 

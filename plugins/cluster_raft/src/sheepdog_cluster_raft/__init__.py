@@ -1,6 +1,7 @@
 """Cluster driver with embedded Raft: ``sheep -c raft:VOTER[,VOTER...],password-file=PATH[,KEY=VALUE...]``.
 
-Some of the sheep (three or five) are voters and hold the order; the others follow them. No other service is needed.
+Three or five of the sheep are voters and agree on the order of events. The others follow them. No other service is
+needed.
 """
 
 from __future__ import annotations
@@ -23,6 +24,6 @@ def sheepdog_cluster_driver(options: str, directory: str | None) -> ClusterDrive
     :raises ConfigError: the options cannot be understood.
     """
     parsed = RaftOptions.parse(options, os.path.join(directory, "raft") if directory else None)
-    from sheepdog_cluster_raft.driver import RaftDriver  # imports the library, which a wrong option need not
+    from sheepdog_cluster_raft.driver import RaftDriver  # imported late: invalid options do not need the library
 
     return RaftDriver(parsed)

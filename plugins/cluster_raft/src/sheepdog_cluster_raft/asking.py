@@ -1,11 +1,11 @@
-"""Which sheep vote, asked of those that run.
+"""Asks the running sheep which of them are voters.
 
-A voter answers with the list that its log says, and so with itself; a follower answers with the voters that it follows,
-which is good for asking those. So a sheep that comes may know any member, and in the end hears it from voters
-themselves: what a follower once learned may be out of date.
+A voter answers with the list in its log, which includes itself. A follower answers with the voters that it follows.
+That list may be outdated, so it only says whom to ask next. A joining sheep can therefore start from any member, and
+always gets the final list from the voters themselves.
 
-Question and answer are messages of the library's connections: nothing of them is interpreted before both sides have
-shown that they know the secret.
+Questions and answers use the library's connections, so neither side interprets a message before both have proved that
+they know the secret.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from sheepdog_cluster_raft.transport import WHO_VOTES, bound
 from sheepdog_cluster_raft.voters import Voters
 
 ASK_S = 2.0
-ASKED_MAX = 100  # members in one round; more than any list has
+ASKED_MAX = 100  # members asked in one round; more than any list of voters has
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a member says.
+    """A member's answer to the question of who votes.
 
-    :param voters: as its log says.
+    :param voters: the list in its log.
     :param leader: the voter that it follows; None if it knows none.
-    :param votes: it has a vote itself.
+    :param votes: it is a voter itself.
     :param can_vote: it has a directory, with space reserved for its vote and its log.
-    :param current: it knows that voters can be replaced; sheep of 0.1.0 do not, and go by their command lines.
+    :param current: it supports replacing voters. Sheep of 0.1.0 do not, and use the list on their command line.
     """
 
     voters: Voters
@@ -47,9 +47,9 @@ class Answer:
 
 
 def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: whatever a member answers
-    """What the member at this address answers; None if none does. Blocks for about ``ASK_S`` at most."""
+    """The answer of the member at this address, or None if none answers. Blocks for about ``ASK_S`` at most."""
 
-    def prepare(connection: Any) -> None:  # Any: of the library
+    def prepare(connection: Any) -> None:  # Any: the library is not typed
         connection.encryptor = keys
         bound(connection, lambda: connection.sendRandKey is not None)
 
@@ -57,7 +57,7 @@ def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: what
 
 
 def ask(address: str, keys: Keyring) -> Answer | None:
-    """What the member at this address says of the voters; None if none answers. Blocks as ``_command``."""
+    """Asks the member at this address for the voters. Returns None if none answers. Blocks like ``_command``."""
     listed = _command(address, keys, [WHO_VOTES])
     if not isinstance(listed, list):
         return None
@@ -69,14 +69,14 @@ def ask(address: str, keys: Keyring) -> Answer | None:
 
 
 def ask_to_step_down(leader: str, keys: Keyring) -> None:
-    """Another voter, one that has all entries, is asked to take over soon. Blocks as ``_command``."""
+    """Asks the leader to hand over soon to another voter that has all entries. Blocks like ``_command``."""
     _command(leader, keys, ["transfer"])
 
 
 async def ask_voters(
     addresses: Iterable[str], options: RaftOptions, ask: Callable[[str, Keyring], Answer | None] = ask
 ) -> list[Answer]:
-    """What voters say, of those that were found from these addresses. Takes little more than ``ASK_S``."""
+    """The answers of the voters that can be found from these addresses. Takes little more than ``ASK_S``."""
     answers: list[Answer] = []
     asked = {options.answers_at}
 
@@ -102,20 +102,20 @@ async def ask_voters(
 
 
 def placed_among(options: RaftOptions, stored: Voters | None, answers: Sequence[Answer]) -> RaftOptions | None:
-    """Our options with the voters that count, and with the part that they leave to us; None: nobody knows yet.
+    """Returns the options with the current voters and this server's role, or None if the voters are not known yet.
 
-    What voters with a leader say counts most; then the newest list in a log; and what the command line says only where
-    a cluster begins. May ask the DNS.
+    The list of a voter that has a leader takes precedence, and then the newest list in any log. The command line only
+    applies to a new cluster. May query the DNS.
 
-    :param stored: by our own log.
-    :raises ConfigError: we are to vote and cannot.
-    :raises ClusterUnavailable: no cluster can begin, because its voters were given different lists.
+    :param stored: the list in this server's own log.
+    :raises ConfigError: this server is a voter but has no directory.
+    :raises ClusterUnavailable: a new cluster cannot start, because its voters were given different lists.
     """
     led = [answer.voters for answer in answers if answer.leader is not None]
     if led:
         voters = max(led, key=lambda voters: voters.index).addresses
     elif stored is not None:
-        # whoever comes back with us may have seen more
+        # A voter that restarts together with this one may have a newer list.
         voters = max([stored, *(answer.voters for answer in answers)], key=lambda voters: voters.index).addresses
     elif options.votes:
         voters = options.voters
@@ -139,6 +139,6 @@ def placed_among(options: RaftOptions, stored: Voters | None, answers: Sequence[
 
 
 def _same(voter: str, own: str) -> bool:
-    """Whether both are the same server, perhaps by another name."""
+    """Whether both addresses name the same server, possibly by different host names."""
     host, _, port = own.rpartition(":")
     return voter == own or (voter.rpartition(":")[2] == port and is_at(voter, host))

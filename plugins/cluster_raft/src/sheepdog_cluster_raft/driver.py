@@ -1,10 +1,11 @@
-"""Sessions on a replicated log of our own.
+"""Sessions on the replicated log of the embedded Raft servers.
 
-Every member appends signs of life to the log, several per timeout. A member whose last one was applied here longer ago
-than the timeout is reported dead, by all who see it so; see ``server`` for why a late report does no harm. Our own
-clock counts from the moment when we *sent* our last applied sign of life, which is before anybody else applied it.
+Every member appends several heartbeats to the log per timeout. Each member that has applied no heartbeat of another
+member for longer than the timeout reports it dead; ``log`` explains why a late report is harmless. A member measures
+its own liveness from the time when it *sent* its last applied heartbeat, which is before any other member applied it.
 
-Nobody is judged while no entry of ours is applied (no leader, no quorum, paused), nor in the timeout after that.
+A member reports no deaths while its own entries are not applied (no leader, no quorum, or a paused process), nor for
+one timeout after that.
 """
 
 from __future__ import annotations
@@ -46,17 +47,17 @@ from sheepdog_cluster_raft.voters import Voters
 
 logger = logging.getLogger(__name__)
 
-ANSWER_TIMEOUT_S = 1.0  # of one attempt to append; a leader that died never answers
-EPOCH_TIMEOUT_S = 0.2  # the same for the record of an epoch: guests wait for it, often just after the leader has left
+ANSWER_TIMEOUT_S = 1.0  # for one attempt to append, because a dead leader never answers
+EPOCH_TIMEOUT_S = 0.2  # the same for an epoch record: guests wait for it, often just after the leader has left
 RETRY_DELAY_S = 0.05
-BEATS = 6  # of each member within the timeout
+BEATS = 6  # heartbeats of each member per timeout
 ASK_AGAIN_S = 0.2
 KEEP_VOTERS_S = 1.0
 BACKLOG_MAX = 10_000  # entries that wait for the caller of events()
 
 
 class RaftDriver(ServiceDriver):
-    """The cluster of all sheep that know the same voters."""
+    """Connects a node to the cluster of all sheep that use the same voters."""
 
     name = "raft"
     expels = True
@@ -66,9 +67,9 @@ class RaftDriver(ServiceDriver):
         super().__init__()
         self.options = options
         self.detection_s = detection_s(options.timeout_s)
-        self._known: list[str] = []  # the voters of the last session; who is in the list may be gone since
+        self._known: list[str] = []  # the voters of the last session; those on the command line may be gone
         self._restored: list[str] = []  # the only voter, from the operator's command until the next join
-        self._suggested: Sequence[str] = ()  # where former members would answer
+        self._suggested: Sequence[str] = ()  # the addresses at which former members would answer
 
     def session(self, me: Node) -> RaftSession:
         return RaftSession(self.options, me, self.ended, self._known, self._restored, self._suggested)
@@ -105,9 +106,9 @@ def detection_s(timeout_s: float) -> float:
 
 
 class RaftSession(ServiceSession):
-    """One member, with a Raft server or follower of its own."""
+    """The session of one member, with its own Raft voter or follower."""
 
-    disconnect_limit_s = 10.0  # what was started must be stopped: the next session wants the same port and directory
+    disconnect_limit_s = 10.0  # the server must stop, because the next session needs the same port and directory
 
     def __init__(
         self,
@@ -119,7 +120,7 @@ class RaftSession(ServiceSession):
         suggested: Sequence[str] = (),
     ) -> None:
         """
-        :param known: voters of an earlier session, which may be asked; those of this one take their place.
+        :param known: the voters of an earlier session, to ask first. This session replaces them with its own.
         :param restored: the server of ``restore_quorum``, if there is one; a successful join empties the list.
         :param suggested: further addresses to ask if no voter answers.
         """
@@ -129,18 +130,18 @@ class RaftSession(ServiceSession):
         self._restored = restored
         self._suggested = suggested
         self._server: Server | None = None
-        self._position: int | None = None  # of the last entry seen; none before our join
+        self._position: int | None = None  # of the last applied entry; None before this session has joined
         self._backlog: deque[Applied] = deque()
         self._arrived = anyio.Event()
         self._beats = 0
         self._noted_complete = False
         self._sent_s: dict[int, float] = {}
-        # session -> (number of its last beat, when that was applied here)
+        # session -> (number of its last heartbeat, when that was applied here)
         self._heard: dict[bytes, tuple[int, float]] = {}
         self._judging_since_s = float("inf")
-        self._latest: Applied | None = None  # the last entry applied here before our join
+        self._latest: Applied | None = None  # the last entry applied before this session joined
         self._joining: anyio.CancelScope | None = None  # ends the attempt to join
-        self._differs: set[bytes] = set()  # members whose copy of the log was not like ours when they told last
+        self._differs: set[bytes] = set()  # members whose log digest differed from ours in their last heartbeat
 
     # -- joining and leaving ------------------------------------------------------------------------------------
 
@@ -155,7 +156,7 @@ class RaftSession(ServiceSession):
             self._known[:] = self._options.voters
             self.service = f"raft {self._options.text}"
             self._server = Server(self._options)
-            # not abandoned: what was started must be stopped
+            # Cancellation does not abandon the thread, because a server that has started must be stopped.
             await anyio.to_thread.run_sync(self._server.start, self._applied)
             tasks.start_soon(self.follow)
             await self.enter(greeting, (RECORDS,) if self._server.complete else (RECORDS, LOG_LOST))
@@ -194,9 +195,9 @@ class RaftSession(ServiceSession):
             await anyio.sleep(KEEP_VOTERS_S)
 
     async def _agreed(self, options: RaftOptions) -> RaftOptions:
-        """With the voters that count, and our part among them. Waits until somebody knows.
+        """Returns the options with the current voters and this server's role. Waits until the voters are known.
 
-        :raises ConfigError: we do not fit them.
+        :raises ConfigError: this server's options do not fit that role.
         """
         stored = await anyio.to_thread.run_sync(stored_voters, options.directory, options.answers_at)
         followed = await anyio.to_thread.run_sync(read_followed, self._given)
@@ -204,7 +205,7 @@ class RaftSession(ServiceSession):
             logged = stored.addresses if stored is not None else ()
             known = dict.fromkeys([*logged, *options.peers, *self._known, *followed, *self._restored])
             answers = await ask_voters(known, options)
-            if not answers:  # not always, because a round lasts for seconds if one of those hosts is gone
+            if not answers:  # only as a fallback, because a round takes seconds if one of those hosts is gone
                 answers = await ask_voters([one for one in self._suggested if one not in known], options)
             if self._restored == [options.answers_at] and not any(answer.leader for answer in answers):
                 stored = await self._begin_alone(options, [stored, *(answer.voters for answer in answers)])
@@ -248,11 +249,12 @@ class RaftSession(ServiceSession):
         self.contact(asked_s)
 
     async def _outlast(self, holder: bytes) -> None:
-        """The session that has our identity is a member no longer: it fell silent for the timeout, as all can see.
+        """Waits until the session that has this node's identity has sent no heartbeat for the timeout and is removed.
 
-        It may be our own from before a crash or a restart of all, when nobody else is left to report it.
+        It may be this node's own session from before a crash or a restart of the whole cluster. No other member may
+        then be left to report it dead.
 
-        :raises ConfigError: it lives.
+        :raises ConfigError: that session is alive.
         """
         timeout_s = self._options.timeout_s
         logger.info("%s was in use recently; waiting up to %.1f s", self.me.id.text, timeout_s)
@@ -262,23 +264,23 @@ class RaftSession(ServiceSession):
         while True:
             started_s = time.monotonic()
             probes += 1
-            # of no member, so without effect: shows us the end of the log
+            # The heartbeat of a non-member has no effect, but applying it reveals the end of the log.
             await self._put(beat_entry(self.id, probes, self._running.mark))
             now_s = time.monotonic()
-            if self._joining is not None:  # somebody answers; the wait for the holder has a bound of its own
+            if self._joining is not None:  # a leader answers, and this wait has its own bound
                 self._joining.deadline = anyio.current_time() + self._options.connect_timeout_s
             assert self._latest is not None, "an entry was applied, but none was seen"
             if holder not in self._latest.before.members:
                 return
             last = self._last_beat(holder)
-            # One beat may have been under way when its sender died.
+            # One heartbeat may have been in flight when its sender died.
             if last > first + 1:
                 raise ConfigError(f"{self.me.id.text} is in use by another live sheep of raft {self._options.text}")
-            if last != number or now_s - started_s > timeout_s / 3:  # without a quorum nobody could be heard
+            if last != number or now_s - started_s > timeout_s / 3:  # no heartbeat gets through without a quorum
                 number, silent_since_s = last, now_s
             if now_s - silent_since_s > timeout_s:
                 await self._put(death_entry(holder, number))
-            # Well within the deadline of the join, which each probe moves on, whatever the timeout is.
+            # Each probe extends the deadline of the join. This pause is well within it, whatever the timeout is.
             await anyio.sleep(min(timeout_s, self._options.connect_timeout_s) / 6)
 
     def _last_beat(self, session: bytes) -> int:
@@ -308,7 +310,7 @@ class RaftSession(ServiceSession):
             self._latest = entry
             if entry.kind is Kind.RECORD and mine:
                 self._backlog.append(entry)
-                if entry.counted:  # our join: from here on everything matters
+                if entry.counted:  # this session's join: every later entry must be delivered
                     self._position = entry.position
                     self._heard = {session: (number, now_s) for session, number in entry.beats.items()}
                 self._arrived.set()
@@ -330,9 +332,10 @@ class RaftSession(ServiceSession):
             self._arrived.set()
 
     def _compare(self, beat: Applied) -> None:
-        """Copies of a log cannot differ. If they do, those that are alone with theirs stop, before they serve from it.
+        """Ends the session if this copy of the log differs from that of most other members, before it is used further.
 
-        What they computed goes with the session; the next one begins with what is on disk, or with another's snapshot.
+        Copies should never differ. The state computed from the log is discarded with the session, and the next session
+        starts from the log on disk or from the leader's snapshot.
         """
         if beat.agrees is None or beat.session == self.id:
             return
@@ -349,7 +352,7 @@ class RaftSession(ServiceSession):
             )
 
     async def follow(self) -> None:
-        """Everything in the log is taken, in order, until the session is lost."""
+        """Processes the records of the log in order, until the session is lost."""
         try:
             while self.lost is None:
                 while not self._backlog:
@@ -384,7 +387,7 @@ class RaftSession(ServiceSession):
         await self._put(record_entry(GroupState.leave_record(member.session)))
 
     async def _put(self, entry: bytes, timeout_s: float = ANSWER_TIMEOUT_S) -> bool:
-        """The entry was applied here. Whether its session was a member then.
+        """Appends the entry and waits until it is applied here. Returns whether its session was a member then.
 
         An attempt without an answer is repeated; the entry may then be in the log twice.
         """
@@ -405,10 +408,10 @@ class RaftSession(ServiceSession):
                 return answers[0][1]
             await anyio.sleep(RETRY_DELAY_S)
 
-    # -- who lives ----------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------------
 
     async def beat(self) -> None:
-        """Tells that we live, and reports those who do not, several times per timeout."""
+        """Sends a heartbeat and reports the members that have timed out, several times per timeout."""
         timeout_s = self._options.timeout_s
         while self.lost is None:
             now_s = time.monotonic()
@@ -428,7 +431,7 @@ class RaftSession(ServiceSession):
             await anyio.sleep(timeout_s / BEATS)
 
     def _send(self, entry: bytes) -> None:
-        """Once, without waiting: what is lost is said again at the next beat."""
+        """Sends the entry once, without waiting. If it is lost, the next round of heartbeats sends another one."""
         with contextlib.suppress(ClusterUnavailable):
             self._running.put(entry, lambda *_: None)
 

@@ -5,7 +5,7 @@ it after an outage. A record that may be outdated is dropped, because the cluste
 
 * A node of release 1.3 or older records nothing, so its join drops its record.
 * A voter that has lost its log can help to elect a leader that lacks the newest records, so its join drops all of them.
-  That holds until it has served again, which the file ``complete`` in its directory says.
+  That applies until it has served again, which it records in the file ``complete`` in its directory.
 * The snapshots of older releases have no records.
 
 The record is a further field of an entry that has no other effect, and which older releases therefore ignore.
@@ -26,7 +26,7 @@ COMPLETE = "complete"
 RECORDS, LOG_LOST = 1, 2  # the notes of a join
 
 Epochs = dict[str, tuple[int, int]]
-"""The cluster's ctime and the epoch, by the address of the node. A change makes a new one, for other threads."""
+"""The cluster's ctime and the epoch, by node address. Other threads read it, so each change makes a new dict."""
 
 
 def after_join(epochs: Epochs, joiner: GroupMember) -> Epochs:
@@ -51,9 +51,9 @@ def unpack_epochs(snapshot: bytes) -> Epochs:
 
 
 def is_complete(directory: Path) -> bool:
-    """Whether the log of this voter has all that it has ever acknowledged. Call it before the server starts.
+    """Whether the log of this voter has every entry that it has acknowledged. Call it before the server starts.
 
-    :raises OSError: it does not, and that cannot be stored.
+    :raises OSError: the log is incomplete, and the marker file cannot be removed.
     """
     marker, journal = directory / COMPLETE, directory / "journal"
     if not marker.is_file():
@@ -68,7 +68,7 @@ def is_complete(directory: Path) -> bool:
 
 
 def note_complete(directory: Path) -> None:
-    """The node serves in a running cluster, so its log has everything that matters. A failure only makes it wait."""
+    """Marks the log as complete, once the node serves in a running cluster. A failure only causes a longer wait."""
     try:
         if not (directory / COMPLETE).is_file():
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)

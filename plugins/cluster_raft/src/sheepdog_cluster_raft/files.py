@@ -36,7 +36,7 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
 
 
 def open_expendable(path: Path, mode: int) -> int:
-    """Opens or creates a file whose content nobody needs. A new one replaces one that is damaged."""
+    """Opens or creates a file whose content is not needed. A damaged file is replaced with a new one."""
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
     try:
         return os.open(path, flags, mode)
@@ -112,12 +112,12 @@ class ReservedFile:
         directory = self.path.parent
         exists = self.path.exists()
         source = self._spare if exists else self._first
-        sync_directory(directory)  # after an exchange that was not flushed, the disk still takes the spare for the file
+        sync_directory(directory)  # after an unflushed exchange, the spare still has the file's name on disk
         with _opened(source, expendable=True) as descriptor:
             size = os.fstat(descriptor).st_size
             kept = min(size, self._size_for(len(content)))
             write_at(descriptor, content.ljust(kept, b"\0"), 0)
-            if kept < size:  # it once grew for a burst
+            if kept < size:  # the file grew during an earlier burst
                 os.ftruncate(descriptor, kept)
             os.fsync(descriptor)
         self._reserved_bytes = 0

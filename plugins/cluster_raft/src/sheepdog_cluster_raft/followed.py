@@ -1,4 +1,4 @@
-"""The voters that a follower has last followed, kept for its next start.
+"""Stores the voters that a follower last followed, for its next start.
 
 A follower has no log on disk. Without this file it could not find the cluster after all servers on its command line
 have been replaced. The addresses only say whom to ask, so a missing, damaged or outdated file does no harm.
@@ -21,7 +21,7 @@ FOLLOWED = "followed"
 
 
 def read_followed(given: RaftOptions) -> list[str]:
-    """Returns none if the command line has changed since, because it may now name another cluster. Blocks."""
+    """Returns no voters if the command line has changed, because it may now name another cluster. Blocks."""
     if given.directory is not None:
         with suppress(OSError):
             match unpack((Path(given.directory) / FOLLOWED).read_bytes(), 0):
@@ -31,7 +31,7 @@ def read_followed(given: RaftOptions) -> list[str]:
 
 
 def write_followed(given: RaftOptions, voters: Sequence[str]) -> bool:
-    """Returns whether the voters need not be written again. Blocks."""
+    """Stores the voters. Returns False if the caller should try again. Blocks."""
     if given.directory is None or read_followed(given) == list(voters):
         return True
     try:

@@ -1,16 +1,17 @@
-"""What a voter must not forget: its log, its term and its vote, in one file that survives power loss.
+"""A voter's durable state: its log, its term and its vote, in one file that survives power loss.
 
-The file is a sequence of frames: length and CRC-32 of the payload, 4 bytes each, big-endian, then the payload, a CBOR
-array. Appends are gathered in memory until ``sync``, which is called before any promise leaves this server
-(see ``transport``); so nobody counts on what a crash can cut off, and a torn last frame is dropped. The library's own
-journal is a memory map that it never flushes, which would lose what others count on.
+The file is a sequence of frames. Each has the length and CRC-32 of its payload (4 bytes each, big-endian), and then the
+payload, a CBOR array. Appends are buffered in memory until ``sync``, which runs before this server sends any vote or
+acknowledgement (see ``transport``). No other server therefore relies on data that a crash can cut off, and a torn last
+frame is dropped. The library's own journal is a memory map that it never flushes, which would lose acknowledged
+entries.
 
 The frames are followed by zeros: space that is allocated ahead, so that a full disk does not stop a voter (see
 ``files``). If the file cannot grow when half of that space is used, a snapshot replaces the entries early.
 
-When the disk fails, ``sync`` says so, and the server neither promises nor does anything until it succeeds. The bytes
-behind the last good end are erased at once, so nothing ever stands behind a torn frame. What was being flushed when a
-flush failed may be lost though the next flush succeeds, so the file is written anew, from memory.
+When the disk fails, ``sync`` returns False, and the server pauses until it succeeds. The bytes after the last valid
+frame are erased at once, so no frame ever follows a torn one. The data of a failed flush may be lost even if the next
+flush succeeds, so the whole file is rewritten from memory.
 
 ================================  =============================================================================
 ``[HEADER, version, address]``    the first frame; the directory belongs to that voter
@@ -20,11 +21,12 @@ flush failed may be lost though the next flush succeeds, so the file is written 
 ``[VOTE, term, candidate]``       the current term, and for whom we voted in it
 ================================  =============================================================================
 
-The snapshot beside it is a frame of the same kind, and one with the voters of that moment. It is durable before the
-entries that it replaces go. A third file has the voters that the cluster began with: a frame as that one.
+The snapshot file has a frame of the same format, and another with the voters at that point. It is durable before the
+entries that it replaces are deleted. A third file has one such frame with the cluster's initial voters.
 
-``latest`` follows the journal without a flush, and reveals a log that is lost, cut short or older. It has a header with
-the term and the index of the last entry, and the last committed voters. ``voting`` says what such a voter may do.
+The file ``latest`` is updated after the journal, without a flush. It reveals a log that is lost, truncated or outdated.
+It has a header with the term and the index of the last entry, and the last committed voters. ``voting`` says what a
+voter with such a log may do.
 """
 
 from __future__ import annotations
@@ -53,15 +55,15 @@ FILE_VERSION = 1
 LATEST = "latest"
 FRAME = struct.Struct(">II")
 FRAME_BYTES_MAX = 64 << 20
-RETRY_S = 0.5  # between attempts to store what the disk did not take
+RETRY_S = 0.5  # between attempts to write after a disk error
 LENGTH_BYTES = 4  # the first field of a frame
 SECTOR_BYTES = 512  # the most that a disk is known to write atomically
-ENTRY_OVERHEAD_BYTES = 40  # of a frame, beside the command; at most
-VOTES_BYTES = 64 << 10  # of a cramped journal stay free for votes
+ENTRY_OVERHEAD_BYTES = 40  # the most that a frame adds to its command
+VOTES_BYTES = 64 << 10  # stays free for votes in a journal that cannot grow
 
 
 class JournalDamaged(Exception):
-    """The files of a voter cannot be used; the message says what is wrong with which."""
+    """A file of the voter cannot be used. The message names the file and the fault."""
 
 
 class Frame(IntEnum):
@@ -75,13 +77,13 @@ class Frame(IntEnum):
     EPOCHS = 8  # only in a snapshot
 
 
-def pack(fields: list[Any]) -> bytes:  # Any: what CBOR takes
+def pack(fields: list[Any]) -> bytes:  # Any: whatever CBOR encodes
     payload = cbor2.dumps(fields)
     return FRAME.pack(len(payload), zlib.crc32(payload)) + payload
 
 
 def unpack(data: bytes, at: int) -> tuple[list[Any], int] | None:  # Any: as pack
-    """The frame at ``at``, and where it ends; None if there is no whole and sound one."""
+    """The frame at ``at`` and its end offset, or None if there is no complete and valid frame."""
     if at + FRAME.size > len(data):
         return None
     length, crc = FRAME.unpack_from(data, at)
@@ -92,7 +94,7 @@ def unpack(data: bytes, at: int) -> tuple[list[Any], int] | None:  # Any: as pac
 
 
 def frames(data: bytes) -> Iterator[tuple[list[Any], int]]:  # Any: as pack
-    """The sound frames at the beginning of ``data``, each with its end."""
+    """The valid frames at the beginning of ``data``, each with its end offset."""
     at = 0
     while (found := unpack(data, at)) is not None:
         at = found[1]
@@ -100,14 +102,14 @@ def frames(data: bytes) -> Iterator[tuple[list[Any], int]]:  # Any: as pack
 
 
 def pack_snapshot(fields: list[Any], voters: Voters) -> bytes:  # Any: as pack
-    # a frame of its own: sheep that do not know of it read only the first one
+    # The voters have their own frame, because older releases read only the first one.
     return pack([Frame.SNAPSHOT, FILE_VERSION, *fields]) + pack_voters(voters)
 
 
 def unpack_snapshot(data: bytes, name: str) -> tuple[list[Any], Voters | None]:  # Any: as pack
-    """What ``pack_snapshot`` was given; no voters if it was one of an earlier version.
+    """The arguments of ``pack_snapshot``. The voters are None in the snapshot of an older release.
 
-    :raises JournalDamaged: ``data`` is no snapshot.
+    :raises JournalDamaged: ``data`` is not a valid snapshot.
     """
     found = unpack(data, 0)
     if found is None or found[0][:2] != [Frame.SNAPSHOT, FILE_VERSION]:
@@ -140,7 +142,7 @@ def _read(path: Path) -> bytes:
 
 
 class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is not typed
-    """The log of a server without a vote. It has nothing to remember, except who votes."""
+    """The in-memory log of a follower, which also tracks the lists of voters."""
 
     def __init__(self, voters: Sequence[str], entries: Sequence[Entry] = (), snapshot: bytes | None = None) -> None:
         super().__init__()
@@ -169,10 +171,10 @@ class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is n
 class DurableJournal(Journal):
     """The log of one voter, in ``directory/journal``.
 
-    :param voters: with whom the cluster begins, if the directory does not know.
-    :param reading: it is only looked at, nothing is changed.
-    :raises JournalDamaged: what is there cannot be used, or belongs to another voter.
-    :raises OSError: the disk does not take it.
+    :param voters: the cluster's initial voters, used if the directory has none.
+    :param reading: open the journal read-only.
+    :raises JournalDamaged: the files cannot be used, or belong to another voter.
+    :raises OSError: the files cannot be written.
     """
 
     trouble: str | None = None
@@ -190,9 +192,9 @@ class DurableJournal(Journal):
         self._vote: str | None = None
         self._pending: list[bytes] = []
         self._file: int | None = None
-        self._end = 0  # of what is certainly in the file
-        self._anew = False  # what is in the file is not certain
-        self._torn_end = 0  # behind it the file has only zeros
+        self._end = 0  # the end of the data that is durable in the file
+        self._anew = False  # the file must be rewritten from memory
+        self._torn_end = 0  # the file has only zeros after this offset
         self._retry_s = 0.0
         self._reserve_s = 0.0  # when to ask again for space that the disk refused
         self.lists = VoterLists(self._first_voters(voters, reading))
@@ -234,7 +236,7 @@ class DurableJournal(Journal):
         if at == 0 and data:
             raise JournalDamaged(f"{self._path} was not written by this driver")
         if at + FRAME.size <= len(data):
-            # A torn append has nothing sound behind it. Entries there were promised to others.
+            # No valid frame follows a torn append. Entries after this point were acknowledged, so this is damage.
             (length, _) = FRAME.unpack_from(data, at)
             if unpack(data, at + FRAME.size + length) is not None:
                 raise JournalDamaged(f"{self._path} is damaged at byte {at}")
@@ -267,9 +269,9 @@ class DurableJournal(Journal):
                 raise ValueError(f"a frame of kind {kind}")
 
     def _match_snapshot(self) -> None:
-        """The log begins where the snapshot ends, also after a crash between the making of the two.
+        """Drops the entries that the snapshot replaces, in case a crash came between the two steps of a compaction.
 
-        The library would drop the whole log otherwise, with entries that others count on.
+        Otherwise the library would drop the whole log, including acknowledged entries.
         """
         if not self._snapshot.exists():
             if self._entries and self._entries[0][1] != 1:
@@ -286,9 +288,9 @@ class DurableJournal(Journal):
             del self._entries[:at]
 
     def _rewrite(self) -> None:
-        """The file holds what is in memory, and nothing else.
+        """Replaces the content of the file with the state in memory.
 
-        :raises OSError: it may be as before.
+        :raises OSError: the file may still have its old content.
         """
         self._anew = True
         packed = [pack([Frame.HEADER, FILE_VERSION, self._address]), pack([Frame.VOTE, self._term, self._vote])]
@@ -301,7 +303,7 @@ class DurableJournal(Journal):
         self._anew = False
 
     def _open(self) -> None:
-        file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)  # first: ``sync`` takes a closed journal for stored
+        file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)  # first: ``sync`` succeeds on a closed journal
         self._close()
         self._file = file
 
@@ -311,23 +313,23 @@ class DurableJournal(Journal):
             self._file = None
 
     def _erase_tail(self) -> None:
-        """Only zeros stand behind the last good end. Truncating would give the allocated space away."""
+        """Overwrites everything after the last valid frame with zeros. Truncating would free the allocated space."""
         assert self._file is not None, "the journal is not open"
         torn_end = min(self._torn_end, os.fstat(self._file).st_size)
         write_at(self._file, bytes(max(0, torn_end - self._end)), self._end)
         os.fdatasync(self._file)
 
     def _append(self) -> None:
-        """What is pending is in the file.
+        """Writes the pending frames to the file and flushes them.
 
-        :raises OSError: perhaps a part of it.
+        :raises OSError: a part of them may have been written.
         """
         assert self._file is not None, "the journal is not open"
         data = b"".join(self._pending)
         self._torn_end = self._end + len(data)
         if any(len(frame) > SECTOR_BYTES for frame in self._pending[:-1]):
             # Power loss could leave a hole in a long frame and keep the next one, which would look like damage to
-            # promised entries. While the first length is still zero, the file ends there for a reader.
+            # acknowledged entries. The first length is written last, because a reader stops where it is zero.
             write_at(self._file, data[LENGTH_BYTES:], self._end + LENGTH_BYTES)
             os.fdatasync(self._file)
             write_at(self._file, data[:LENGTH_BYTES], self._end)
@@ -358,13 +360,13 @@ class DurableJournal(Journal):
         return self._end + needed + VOTES_BYTES <= os.fstat(self._file).st_size
 
     def store_snapshot(self, snapshot: bytes) -> None:
-        """The snapshot survives power loss, or ``OSError`` is raised."""
+        """Stores the snapshot durably, or raises ``OSError``."""
         snapshot = without_padding(snapshot)
         self._files.snapshot.replace(snapshot)
         self.snapshot = snapshot
 
     def sync(self) -> bool:
-        """Whether everything up to now survives power loss. If not, the next call tries again, though not at once."""
+        """Returns whether all changes so far are durable. After a failure it tries again every ``RETRY_S``."""
         if self._file is None:
             return True
         if not (self._pending or self._anew):
@@ -403,11 +405,11 @@ class DurableJournal(Journal):
     def hand_over(
         cls, directory: Path, address: str, entries: Sequence[Entry], snapshot: bytes | None, term: int, voters: Voters
     ) -> None:
-        """The voter of that address begins with these entries. What it promised before stands.
+        """Creates the log of the voter at this address from these entries. A vote that it has stored stays valid.
 
-        :param term: in which the entries were received, without a vote.
-        :param voters: before the first entry.
-        :raises JournalDamaged: what is in the directory cannot be used.
+        :param term: the term in which the server received the entries as a follower.
+        :param voters: the list that applied before the first entry.
+        :raises JournalDamaged: the files in the directory cannot be used.
         """
         files = VoterFiles(directory)
         if snapshot is not None:
@@ -464,7 +466,7 @@ class DurableJournal(Journal):
         return self._vote
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Not kept: the next leader knows what is committed."""
+        """Stores nothing, because the next leader knows what is committed."""
 
     def getRaftCommitIndex(self) -> int:
         return 1
@@ -475,7 +477,7 @@ class DurableJournal(Journal):
 
 
 class Latest(NamedTuple):
-    """What a voter's log has had.
+    """The content of the file ``latest``, which records how far a voter's log has reached.
 
     :param voters: the last committed list.
     :param end: the term and the index of the last durable entry.
@@ -485,14 +487,14 @@ class Latest(NamedTuple):
     end: tuple[int, int]
 
     def write(self, directory: str, address: str) -> None:
-        """Without a flush. A failure only leaves the record older or missing."""
+        """Writes the file without a flush. A failure only leaves the record older or missing."""
         header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
         with suppress(OSError):
             overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=False)
 
     @staticmethod
     def is_stored(directory: Path) -> bool:
-        """Whether the directory has an intact one, of whichever voter."""
+        """Whether the directory has an intact ``latest`` file, of any voter."""
         with suppress(OSError):
             return len(list(frames((directory / LATEST).read_bytes()))) > 1
         return False
@@ -509,12 +511,12 @@ class Latest(NamedTuple):
 
 
 def stored_voters(directory: str | None, address: str | None) -> Voters | None:
-    """The newest voters that this directory knows of; None if it knows none, or belongs to another address."""
+    """The newest list of voters in this directory, or None if it has none or belongs to another address."""
     if directory is None or address is None:
         return None
     latest = Latest.read(Path(directory), address)
     found = [] if latest is None else [latest.voters]
     if (Path(directory) / "journal").exists():
-        with suppress(JournalDamaged, OSError):  # the server that uses it will say what is wrong
+        with suppress(JournalDamaged, OSError):  # the server reports the fault when it opens the journal
             found.insert(0, DurableJournal(Path(directory), address, reading=True).lists.newest)
     return max((one for one in found if one.addresses), key=lambda one: one.index, default=None)

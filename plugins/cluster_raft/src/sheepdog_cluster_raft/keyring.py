@@ -83,7 +83,7 @@ class Keyring:
             except OSError as error:
                 raise ConfigError(f"cannot remove {path}{OTHER}: {error.strerror}") from error
         elif current != secret:
-            # Both are written first: after a crash at any point the sheep accepts whichever a member sends with.
+            # Both secrets are stored first, so after a crash at any point the sheep accepts either from a member.
             accepted = dict.fromkeys((secret, current, *self._other()))
             write_text(path + OTHER, "".join(f"{one}\n" for one in accepted), mode=0o600)
             if step == "use":
@@ -91,5 +91,5 @@ class Keyring:
                 current = secret
         secrets = tuple(dict.fromkeys((current, *self._other())))
         for one in secrets:
-            _fernet(one)  # here, and not in the thread of the server
+            _fernet(one)  # derives the key here, so that the server's thread is not delayed
         self._secrets = secrets

@@ -78,7 +78,7 @@ class Snapshots(Protocol):
         """Stores a leader's snapshot, which then replaces the log. Returns False if it must not or cannot."""
 
     def restore_snapshot(self) -> tuple[Entry, Entry]:
-        """Takes the state from the stored snapshot. Returns ``before`` and ``last`` of that snapshot."""
+        """Loads the state from the stored snapshot. Returns ``before`` and ``last`` of that snapshot."""
 
 
 class _Serializer:
@@ -141,7 +141,7 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
     """
 
     keeps_tail = False
-    """While set, a leader's message does not remove the entries behind the place where it begins."""
+    """While set, a leader's message does not truncate the log after the index at which the message begins."""
 
     def __init__(
         self,
@@ -295,7 +295,7 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
         return self.allows_change(request)
 
     def _SyncObj__getEntries(self, fromIDx: int, count: int | None = None, maxSizeBytes: int | None = None) -> Any:
-        # The library removes whatever this call finds behind the first entry of a message.
+        # The library removes the entries that this call finds after the first entry of a message.
         if self.keeps_tail and count is None and maxSizeBytes is None:
             count = 1
         return super()._SyncObj__getEntries(fromIDx, count, maxSizeBytes)
@@ -328,7 +328,7 @@ class LibraryTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         return float(self._lastConnectAttempt.get(node, float("inf")))
 
     def is_stranger(self, connection: Any) -> bool:
-        """Whether the other side of an incoming connection has yet to say who it is."""
+        """Whether the peer of an incoming connection has not identified itself yet."""
         return connection in self._unknownConnections
 
     def make_follower(self, node: Any) -> None:

@@ -1,21 +1,22 @@
-"""The replicated log: what every server, be it a voter or a follower, computes from its entries.
+"""The replicated log, and the state that every server, voter or follower, computes from its entries.
 
 Entries are CBOR arrays ``[version, kind, ...]``:
 
 * ``RECORD``: a record of ``sheepdog.api.GroupState``, and perhaps the epoch in which its sender serves (``epochs``).
-* ``BEAT session n position digest``: the session lives; its n-th sign of life. When it said so, the digest of all
-  entries up to that position was this one.
-* ``DEATH session n``: nobody heard of the session after its n-th beat. It counts only if that is still its last beat in
-  the log, so a sign of life that was merely late voids the report.
-* ``VOTERS mark addresses before``: who votes from here on, see ``voters``.
+* ``BEAT session n position digest``: the session's n-th heartbeat. ``digest`` covers all entries up to ``position`` in
+  the sender's copy of the log.
+* ``DEATH session n``: the sender saw no heartbeat of the session after its n-th. The entry only takes effect if that is
+  still the session's last heartbeat in the log, so a heartbeat that was merely late voids the report.
+* ``VOTERS mark addresses before``: the voters from this entry on, see ``voters``.
 
-Notes on pysyncobj 0.3.17: batches stay on (without them a paused follower applied entries twice); the batch size is
-above our largest entry, because larger ones are cut into pieces whose last one is recognised by the wrong length;
-an entry without an answer may still be appended later, so everything that we append may come twice. A leader whose
-connections break sends entries again, and the library cuts off whatever a server has behind the place where they begin,
-though it may have promised to keep that; and answers do not say which leader they were meant for. Both are mended on
-the way in (``receive``). The library also lets every snapshot replace the whole log, and commits a server's own
-entries while one arrives. Should copies of the log differ all the same, the digests tell.
+Notes on pysyncobj 0.3.17: Batching stays on, because without it a paused follower applied entries twice. The batch size
+is above our largest entry, because the library splits larger entries and recognises their last piece by the wrong
+length. An entry that got no answer may still be appended later, so any entry may appear twice.
+
+A leader whose connections break sends entries again, and the library then truncates the receiver's log where they
+begin, even if it has acknowledged later ones. Its answers also do not say which leader they are meant for. ``receive``
+corrects both faults. The library also lets every snapshot replace the whole log, and commits a server's own entries
+while a snapshot arrives. If copies of the log differ despite these corrections, the digests reveal it.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ TICK_S = 0.01
 ENDED_MAX = 1024
 BATCH_BYTES = 8 * PAYLOAD_BYTES_MAX
 DIGEST_BYTES = 16
-DIGESTS_MAX = 4096  # entries that can be compared; a beat is applied long before so many others
+DIGESTS_MAX = 4096  # entries whose digests are kept; a heartbeat is applied long before so many others
 
 
 class Kind(IntEnum):
@@ -71,12 +72,12 @@ class Kind(IntEnum):
 class Applied:
     """An entry of the log, as it took effect here.
 
-    :param position: counts all entries from the beginning, without gaps; a gap means that a snapshot took their place.
-    :param record: of ``GroupState``; empty if the entry is none and causes none.
-    :param before: the state before it; not to be changed.
-    :param beats: number of the last beat of each member.
+    :param position: counts all entries from the beginning. A gap means that a snapshot has replaced entries.
+    :param record: the ``GroupState`` record that the entry contains or causes; empty if there is none.
+    :param before: the state before the entry. The caller must not change it.
+    :param beats: the number of the last heartbeat of each member.
     :param counted: ``session`` is a member now.
-    :param agrees: whether the sender's copy of the log was like ours when it sent this beat; None if that is unknown.
+    :param agrees: whether the log digest in this heartbeat matches ours; None if that is unknown.
     """
 
     position: int
@@ -95,8 +96,8 @@ def record_entry(record: bytes) -> bytes:
 
 
 def epoch_entry(session: bytes, ctime: int, epoch: int, instead_of: tuple[int, int]) -> bytes:
-    """The entry lowers the node's record only if that is ``instead_of``, so a late repetition undoes nothing."""
-    ignored = GroupState.send_record(session, 0, b"")  # that number counts as seen before
+    """The entry lowers the node's record only if that equals ``instead_of``, so a late duplicate is harmless."""
+    ignored = GroupState.send_record(session, 0, b"")  # sequence number 0 counts as a duplicate
     return cbor2.dumps([ENTRY_VERSION, Kind.RECORD, ignored, ctime, epoch, *instead_of])
 
 
@@ -116,9 +117,9 @@ def voters_entry(addresses: Sequence[str], instead_of: Voters) -> bytes:
 class ReplicatedLog(VotingLog):
     """What every server computes from the log.
 
-    :param entries: that a follower begins with; a voter finds them in its directory.
-    :param snapshot: that a follower begins with, likewise.
-    :raises JournalDamaged: what is in the directory cannot be used.
+    :param entries: the initial entries of a follower. A voter reads them from its directory.
+    :param snapshot: the initial snapshot of a follower.
+    :raises JournalDamaged: the files in the directory cannot be used.
     """
 
     def __init__(
@@ -135,9 +136,9 @@ class ReplicatedLog(VotingLog):
         self.digests: deque[tuple[int, bytes]] = deque(maxlen=DIGESTS_MAX)
         self.state = GroupState()
         self.beats: dict[bytes, int] = {}
-        self.ended: dict[bytes, None] = {}  # sessions whose late entries mean nothing, oldest first
+        self.ended: dict[bytes, None] = {}  # sessions whose late entries are ignored, oldest first
         self.epochs: Epochs = {}
-        self.failure: str | None = None  # why this copy of the log is none any more
+        self.failure: str | None = None  # why this copy of the log has become unusable
         self._snapshot_failed_s: float | None = None
         self._journal: DurableJournal | None = None
         self._store: DurableJournal | FollowersJournal
@@ -187,7 +188,7 @@ class ReplicatedLog(VotingLog):
         return self.votes or (self._directory is not None and VoterFiles(Path(self._directory)).reserve())
 
     def _tell_who_votes(self, words: list[str], answer: Callable[[Any, None], None]) -> None:
-        """The voters; who says so much that it understands more gets more."""
+        """Answers with the list of voters, and with further details if the question has an argument."""
         voters = list(self.voters.addresses)
         if not words:
             answer(voters, None)
@@ -197,13 +198,15 @@ class ReplicatedLog(VotingLog):
         answer({**told, "votes": self.votes, "can_vote": self._can_vote()}, None)
 
     def stored(self) -> bool:
-        """Whether all that this server did is on its disk. While it is not it must do nothing: a leader that has no
-        others would take an entry for agreed upon that a restart forgets."""
+        """Flushes the journal, and returns whether all changes of this server are durable.
+
+        The server must pause while they are not. Otherwise a sole voter would commit an entry that a restart loses.
+        """
         return self._journal is None or self._journal.sync()
 
     @property
     def trouble(self) -> str | None:
-        """What keeps this server from doing anything."""
+        """The disk error that has paused this server, if any."""
         return self._journal.trouble if self._journal is not None else None
 
     # -- snapshots ----------------------------------------------------------------------------------------------
@@ -227,7 +230,7 @@ class ReplicatedLog(VotingLog):
         return self._store_snapshot(self._snapshot_at(before, last))
 
     def accept_snapshot(self, snapshot: bytes) -> bool:
-        """A log that has the snapshot's last entry stays, because the leader may count on the entries behind it."""
+        """Refuses a snapshot whose last entry is in the log, because the leader may rely on the entries after it."""
         (_, (_, index, term), *_), _ = unpack_snapshot(snapshot, "the leader's raft snapshot")
         if index <= self.raftLastApplied or any(entry[1:] == (index, term) for entry in self.entries[:]):
             return False
@@ -251,15 +254,15 @@ class ReplicatedLog(VotingLog):
             state, _ = GroupState.from_snapshot(record)
             self.epochs = unpack_epochs(self._store.snapshot or b"")
         except (JournalDamaged, RecordDamaged, TypeError, ValueError) as error:
-            # The library logs it and goes on, with a state that is not that of the log. We do not.
+            # The library logs the error and continues with a state that does not match the log, so we stop.
             self.failure = str(error)
             raise
-        state.snapshot_at = 0  # of no meaning here, and not in the state of who applied everything itself
+        state.snapshot_at = 0  # unused here, and 0 on a server that has applied every entry itself
         self.position, self.digest, self.state = position, digest, state
         self.beats, self.ended = dict(beats), dict.fromkeys(ended)
         self.digests.clear()
         self._note_digest()
-        self.lists.first = voters or self.voters  # of an older sheep, which does not know
+        self.lists.first = voters or self.voters  # the snapshot of an older release has no voters
         return tuple(before), tuple(last)
 
     def _note_digest(self) -> None:
@@ -276,7 +279,7 @@ class ReplicatedLog(VotingLog):
         if message["type"] == "append_entries" and "entries" in message:
             message = self._only_news(message)
         elif message["type"] == "next_node_idx" and message.get("term", self.raftCurrentTerm) != self.raftCurrentTerm:
-            return  # what it had in an earlier term it may not have any more
+            return  # the sender may have lost the entries that it had in an earlier term
         committed = self.raftCommitIndex
         try:
             super().receive(node, message)
@@ -287,9 +290,9 @@ class ReplicatedLog(VotingLog):
             self.go_by_log()
 
     def _only_news(self, message: dict[str, Any]) -> dict[str, Any]:
-        """The message without what we have: entries are cut off only from the first one on that is another than ours.
+        """Removes the entries that we have from the message, so the log is only truncated at the first conflict.
 
-        That is what Raft says (section 5.3 of the paper by Ongaro and Ousterhout).
+        Raft requires this (section 5.3 of the paper by Ongaro and Ousterhout).
         """
         log = self.entries
         at = message["prevLogIdx"] - log[0][1]
@@ -303,7 +306,7 @@ class ReplicatedLog(VotingLog):
             del entries[known:]  # the leader sends them again, and a snapshot has made room by then
         message = {**message, "entries": entries[known:], "prevLogIdx": log[at][1], "prevLogTerm": log[at][2]}
         if known == len(entries) and at + 1 < len(log):
-            # All of it is here, and more, of which nothing is said: neither that it is wrong nor that it is right.
+            # We have all these entries and later ones, which the message neither confirms nor contradicts.
             message["commit_index"] = min(message["commit_index"], log[at][1])
             self.keeps_tail = True
         return message
@@ -312,7 +315,7 @@ class ReplicatedLog(VotingLog):
 
     @replicated  # type: ignore[untyped-decorator]  # the library is not typed
     def put(self, entry: bytes) -> bool:
-        """Runs on every server, for every entry, in the order of the log. Whether the session is a member then."""
+        """Applies an entry, on every server and in log order. Returns whether its session is a member afterwards."""
         self.position += 1
         self.digest = hashlib.blake2b(self.digest + entry, digest_size=DIGEST_BYTES).digest()
         self._note_digest()
@@ -327,7 +330,7 @@ class ReplicatedLog(VotingLog):
             if kind is Kind.RECORD:
                 session, record = self._record(content)
                 self._note_epoch(session, before, rest)
-            elif kind is not Kind.VOTERS:  # those count since they stand in the log
+            elif kind is not Kind.VOTERS:  # a list of voters took effect when it was appended
                 session, number = content, int(rest[0])
                 if kind is Kind.BEAT and session in before.members:
                     self.beats[session] = number
@@ -335,7 +338,7 @@ class ReplicatedLog(VotingLog):
                 elif kind is Kind.DEATH and session in before.members and self.beats.get(session, 0) == number:
                     session, record = self._record(GroupState.leave_record(session))
         except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError, RecordDamaged) as error:
-            # Everybody ignores it, so everybody agrees.
+            # Every server ignores the entry, so their states stay equal.
             logger.error("raft log entry %d is invalid: %s", self.position, error)
         counted = session in self.state.members
         self._applied(Applied(self.position, kind, session, record, number, before, beats, counted, agrees))
@@ -353,7 +356,7 @@ class ReplicatedLog(VotingLog):
                 self.epochs = {**self.epochs, node: (ctime, epoch)}
 
     def _record(self, record: bytes) -> tuple[bytes, bytes]:
-        """The record took effect: its session, and the record itself or nothing if it comes too late."""
+        """Applies the record. Returns its session and the record, which is empty if the session had already ended."""
         after = self.state.copy()
         after.apply(record)
         session = after.session
@@ -370,10 +373,10 @@ class ReplicatedLog(VotingLog):
     # -- handing over -------------------------------------------------------------------------------------------
 
     def hand_over(self, voter: str | None) -> tuple[Sequence[Entry], bytes | None]:
-        """The entries and the snapshot with which the next server goes on, so that the session misses nothing.
+        """The entries and the snapshot from which the next server continues, so that the session misses nothing.
 
         :param voter: the address of that server if it is to vote. Both are then written to the directory too.
-        :raises JournalDamaged: a voter was here before, and what it left cannot be used.
+        :raises JournalDamaged: the files that an earlier voter left in the directory cannot be used.
         """
         entries, snapshot = list(self.entries[:]), None
         at = self.raftLastApplied - 1 - entries[0][1]

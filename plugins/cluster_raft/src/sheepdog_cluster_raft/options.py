@@ -24,16 +24,16 @@ USAGE = f"use HOST:PORT[,HOST:PORT...], then KEY=VALUE for any of {', '.join(KEY
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """Who votes, and whether we do.
+    """The voters, and the role of this server.
 
-    :param peers: addresses of Raft servers. Those of a new cluster list the same ones everywhere; who joins a running
-        one may name any of its members.
-    :param password: of the encrypted connections.
-    :param self_address: ours, ``none`` if it is not in the list, ``auto`` if it is the one that has our host.
+    :param peers: addresses of Raft servers. All sheep of a new cluster list the same ones. A sheep that joins a running
+        cluster may name any of its members.
+    :param password: the secret of the encrypted connections.
+    :param self_address: this server's address; ``none`` if it is not in the list, or ``auto`` to find it by host.
     :param directory: where a voter keeps its vote and its log.
-    :param timeout_s: after that long without a sign of life a member has left.
-    :param voters_max: so many of the peers vote, the first ones; the others follow.
-    :param listen: where a sheep that is not in the list answers those who want to join by it.
+    :param timeout_s: a member has left after this long without a heartbeat.
+    :param voters_max: this many peers vote, from the start of the list. The others follow.
+    :param listen: where a sheep that is not in the list answers sheep that join through it.
     """
 
     peers: tuple[str, ...]
@@ -46,13 +46,13 @@ class RaftOptions:
     connect_timeout_s: float = 10.0
     """How long a join waits for a leader."""
     election_s: float = 0.4
-    """A voter without a leader stands for election after this time to 3.5 times of it."""
+    """A voter without a leader stands for election after 1 to 3.5 times this interval."""
     keyring: Keyring | None = field(default=None, repr=False, compare=False)
     """Takes the place of ``password`` where the secret can be rotated."""
 
     @property
     def keys(self) -> Keyring:
-        """What encrypts the connections."""
+        """The keyring that encrypts the connections."""
         return self.keyring or Keyring(self.password)
 
     @property
@@ -66,28 +66,28 @@ class RaftOptions:
 
     @property
     def votes(self) -> bool:
-        """Whether we are one of the voters; to be asked of ``placed`` options only."""
+        """Whether this server is a voter. Only valid for the result of ``placed``."""
         assert self.self_address != AUTOMATIC, "not placed yet"
         return self.self_address in self.voters
 
     @property
     def answers_at(self) -> str | None:
-        """Where we listen, for other voters or for those who want to join by us; to be asked of ``placed`` options."""
+        """Where this server listens for other voters or for joining sheep. Only valid for the result of ``placed``."""
         return self.listen if self.self_address == NONE else self.self_address
 
     def among(self, voters: tuple[str, ...], address: str | None, *, votes: bool) -> RaftOptions:
-        """The same with these voters, for a server that answers at ``address``."""
+        """A copy with these voters, for a server that listens at ``address``."""
         own, listen = (address, None) if votes and address else (NONE, address)
         return replace(self, peers=voters, voters_max=len(voters), self_address=own, listen=listen)
 
     def placed(self, host: str) -> RaftOptions:
-        """The same for a sheep that announces ``host``: ``self_address`` is an address or ``none``. May ask the DNS.
+        """A copy for a sheep that announces ``host``, with ``self_address`` resolved to an address or ``none``.
 
-        One that is not in the list has the port of the first that is: where all sheep have the same command line, all
-        of them answer at the same port.
+        A sheep that is not in the list uses the port of the first peer, so sheep with the same command line all listen
+        at the same port. May query the DNS.
 
-        :raises ConfigError: several peers have that host, we vote and have no directory, or we are in the list and were
-            told to listen elsewhere.
+        :raises ConfigError: several peers have that host, this server votes and has no directory, or it is in the list
+            and also has ``listen=``.
         """
         options = self
         if self.self_address == AUTOMATIC:
@@ -117,7 +117,7 @@ class RaftOptions:
         """The options that ``text`` states.
 
         :param directory: for ``dir=``, if it is not given.
-        :raises ConfigError: no voter, ``self`` is none of them, a bad number, an unknown key, or no password.
+        :raises ConfigError: no voter, ``self`` is not a voter, a bad number, an unknown key, or no password.
         """
         given = PluginOptions("raft", text, USAGE, keys=KEYS, words_max=None, empty_values=True)
         peers = [checked_address(word) for word in given.words]
@@ -136,7 +136,7 @@ class RaftOptions:
         listen = None if listen is None else checked_address(listen)
         directory = given.get("dir") if "dir" in given else directory
         if secret is None:
-            # The library unpickles what it receives: without a secret, whoever reaches the port could run code here.
+            # The library unpickles what it receives, so without a secret any client of the port could run code here.
             raise ConfigError(
                 "raft requires password-file=PATH, a file with the same secret on every sheep; create one with: "
                 "head -c 32 /dev/urandom | base64 >PATH; chmod 600 PATH"
@@ -157,7 +157,7 @@ class RaftOptions:
 
 
 def checked_address(text: str) -> str:
-    """As the library takes it: without the brackets of an IPv6 address."""
+    """The address in the library's form, without the brackets of an IPv6 address."""
     host, _, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

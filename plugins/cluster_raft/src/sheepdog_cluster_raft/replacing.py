@@ -1,7 +1,8 @@
-"""A server gets a vote, or takes the place of a voter, while the cluster runs.
+"""Adds a voter, or replaces one, while the cluster runs.
 
-Changes of a single server each. A voter that is there stays until the new one works; one that is lost goes first,
-so the others never need the new one. Whoever does this may die at any time: doing it again goes on where it was.
+Each step adds or removes a single server. A running voter stays until the new one works. A lost voter is removed first,
+so the others never need the new one for a majority. The caller may die at any time, and repeating the call resumes the
+change.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ ROLE_S = 3.0  # longer than a server needs to change its role
 
 
 async def replace_voter(server: Server, keys: Keyring, old: str | None, new: str) -> tuple[str, ...]:
-    """``new`` votes and ``old`` does not; returns the voters.
+    """Makes ``new`` a voter and removes ``old``. Returns the voters.
 
-    :param server: any one of the cluster.
-    :param old: None: all others keep their votes.
-    :raises ConfigError: that cannot be; nothing was changed.
-    :raises ClusterUnavailable: it takes too long; it may be done half.
+    :param server: any server of the cluster.
+    :param old: None to keep all other voters.
+    :raises ConfigError: the change is invalid, and nothing was changed.
+    :raises ClusterUnavailable: the change timed out, and may be half done.
     """
     say = partial(anyio.to_thread.run_sync, abandon_on_cancel=True)
 
@@ -94,8 +95,11 @@ async def _check(
 
 
 async def _settled(asked: Callable[[str], Awaitable[Answer | None]], address: str) -> Answer | None:
-    """What the member says that is there. Somebody else may give it a vote at this moment, and then it closes its port
-    for a while: that looks like no member, or, between two questions, like an older one."""
+    """Asks the member at this address, and retries while it may be changing its role.
+
+    Another caller may be making it a voter, for which it closes its port briefly. It then seems to be absent or, if
+    that happens between the two questions, to run an older release.
+    """
     answer = await asked(address)
     with anyio.move_on_after(ROLE_S):
         while answer is None or not answer.current:

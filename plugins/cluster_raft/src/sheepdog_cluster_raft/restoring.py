@@ -1,8 +1,8 @@
 """Begins a new log with one voter, after the majority of the former voters is lost for good.
 
 The log only orders the events of running members, so a new one loses nothing that a sheep has stored. It begins far
-beyond the index and the term of the old one. A server that still has the old log therefore takes the new list of
-voters for the newer one, and follows.
+beyond the index and the term of the old one. A server that still has the old log therefore considers the new list of
+voters to be newer, and follows.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from sheepdog_cluster_raft.server import lock
 from sheepdog_cluster_raft.voters import Voters
 
 NO_OP = b"\1"  # the library's entry without a command
-AHEAD = 1 << 30  # of all that this server knows, in case its clock is behind
+AHEAD = 1 << 30  # beyond every index and term that this server knows, in case its clock is behind
 
 
 def begin_alone(directory: str, address: str, known_index: int) -> None:
-    """The directory has a log in which only the server at ``address`` votes. Blocks.
+    """Creates a log in the directory in which only the server at ``address`` votes. Blocks.
 
-    :param known_index: of the newest list of voters that any server has told.
+    :param known_index: the index of the newest list of voters that any server has reported.
     :raises ConfigError: the directory cannot be written.
     """
     path = Path(directory)

@@ -1,7 +1,7 @@
-"""The thread that runs this sheep's copy of the log, as a voter or as a follower of them.
+"""The thread that runs this sheep's copy of the log, as a voter or as a follower.
 
-Which of the two it is the log decides. When that changes, the copy that there is hands over to one of the other kind,
-with all that it knows; so the session that listens misses nothing, and nobody sees it leave.
+The log decides the role. When the role changes, the current server hands its entries and its snapshot to a new one. The
+session therefore misses no entry, and the other members do not see it leave.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ JOIN_S = 15.0  # an abandoned join must not keep its own thread, and with it the
 
 
 def lock(directory: Path) -> int:
-    """A descriptor; until it is closed, no other process can vote with this directory.
+    """Locks the directory against other processes, until the returned descriptor is closed.
 
-    :raises OSError: one does, or the directory cannot be written.
+    :raises OSError: another process has the lock, or the directory cannot be written.
     """
     descriptor = open_expendable(directory / LOCK, 0o600)
     try:
@@ -48,9 +48,9 @@ def lock(directory: Path) -> int:
 
 
 def claim(options: RaftOptions, until: ExitStack) -> None:
-    """A voter's directory exists and is locked. A follower keeps its log in memory.
+    """Creates and locks the directory of a voter. A follower needs none, because it keeps its log in memory.
 
-    :raises ConfigError: it cannot be used.
+    :raises ConfigError: the directory cannot be used.
     """
     if not options.votes:
         return
@@ -71,7 +71,7 @@ class Server:
         self._stopping = False
         self.complete = True
         """False if this voter may have forgotten entries that it has acknowledged (``epochs``)."""
-        self._unconnected_s: dict[str, float] = {}  # since when, by voter
+        self._unconnected_s: dict[str, float] = {}  # by voter, since when it has been disconnected
         self._looked_s = 0.0
         self._noted: Latest | None = None
         self._log: ReplicatedLog | None = None
@@ -82,10 +82,10 @@ class Server:
         self._applied: Callable[[Applied], None] = lambda _: None
 
     def start(self, applied: Callable[[Applied], None] | None = None) -> None:
-        """The server runs. Blocks for about a second at most. ``applied`` is called in its thread.
+        """Starts the server. Blocks for about a second at most. ``applied`` is called in the server's thread.
 
         :raises ConfigError: the directory or the address cannot be used.
-        :raises ClusterUnavailable: the disk takes nothing at the moment.
+        :raises ClusterUnavailable: the disk cannot be written at the moment.
         """
         if applied is not None:
             self._applied = applied
@@ -100,7 +100,7 @@ class Server:
                 f"{self._failure}. While all other voters run, this one can start again with an empty log: "
                 f"rm -rf {directory}/journal {directory}/snapshot"
             ) from self._failure
-        if isinstance(self._failure, OSError):  # a full disk, most often; that passes
+        if isinstance(self._failure, OSError):  # usually a full disk, which is temporary
             raise ClusterUnavailable(f"cannot write to {directory}: {self._failure.strerror}") from self._failure
         if self._failure is not None:
             raise ConfigError(
@@ -115,7 +115,7 @@ class Server:
                     self.complete = is_complete(Path(self._options.directory))
                 self._log = ReplicatedLog(self._options, self._applied)
             except Exception as error:
-                # Whatever the library raises: who waits for the start must be told.
+                # ``start`` is waiting, and must report whatever the library raises.
                 self._failure = error
                 return
             finally:
@@ -145,12 +145,12 @@ class Server:
         try:
             log.doTick(TICK_S)
         except Exception:
-            # The library goes on after its own errors as well; a dead server would help nobody.
+            # The library also continues after its own errors, and stopping the server would be worse.
             logger.exception("raft server %s", log.address)
         if log.misplaced and (log.votes or self._options.directory is not None):
             try:
                 self._log = self._successor(log)
-            except Exception as error:  # as above; the session ends for want of answers, and the next one says why
+            except Exception as error:  # as above; the session times out, and the next one reports the cause
                 log.failure = f"it cannot change its role: {error}"
 
     def _note(self, log: ReplicatedLog) -> None:
@@ -170,13 +170,13 @@ class Server:
             self._looked_s, self._unconnected_s = now_s, {one: self._unconnected_s.get(one, now_s) for one in cut_off}
 
     def _successor(self, log: ReplicatedLog) -> ReplicatedLog:
-        """The log goes on as that of a voter if it was none, and the other way round."""
+        """Replaces a follower with a voter, or a voter with a follower, that continues the same log."""
         address, voters, votes = log.address, log.voters.addresses, not log.votes
         assert address is not None, "a server without an address is no voter and cannot become one"
         role = "is now a voter" if votes else "is no longer a voter"
         logger.info("%s %s; the raft voters are %s", address, role, ", ".join(voters))
         options = self._options.among(voters, address, votes=votes)
-        log.destroy()  # gives its port back
+        log.destroy()  # releases its port
         with ExitStack() as claimed:
             claim(options, claimed)
             successor = ReplicatedLog(options, self._applied, *log.hand_over(address if votes else None))
@@ -192,23 +192,23 @@ class Server:
 
     @property
     def voters(self) -> Voters:
-        """Who votes, as far as this copy of the log goes. Callable from any thread."""
+        """The voters according to this copy of the log. Callable from any thread."""
         return self._log.voters if self._log is not None else Voters(0, self._options.voters)
 
     @property
     def epochs(self) -> Epochs:
-        """As of the last entry that was applied. Callable from any thread."""
+        """The epoch records as of the last applied entry. Callable from any thread."""
         return self._log.epochs if self._log is not None else {}
 
     @property
     def trouble(self) -> str | None:
-        """What keeps the server from doing anything."""
+        """The disk error that has paused the server, if any."""
         return self._log.trouble if self._log is not None else None
 
     def put(self, entry: bytes, done: Callable[[bool, bool], None]) -> None:
-        """The entry is on its way. ``done(applied, member)`` is called in the server's thread, perhaps never.
+        """Submits the entry. ``done(applied, member)`` is called in the server's thread, or possibly never.
 
-        Not applied means: not yet; most reasons do not exclude that it is later.
+        If ``applied`` is False, the entry may in most cases still be applied later.
 
         :raises ClusterUnavailable: the server does not run.
         """
@@ -218,7 +218,7 @@ class Server:
         self._log.wake()
 
     def propose(self, voters: tuple[str, ...], instead_of: Voters) -> None:
-        """The leader is asked to go by these voters from now on. It refuses until the list before is agreed upon."""
+        """Asks the leader to change to these voters. It refuses until the previous list is committed."""
         self.put(voters_entry(voters, instead_of), lambda *_: None)
 
     def status(self) -> dict[str, Any]:  # Any: as the contract
@@ -240,11 +240,11 @@ class Server:
         }
 
     def request_stop(self) -> None:
-        """The thread ends soon."""
+        """Asks the thread to stop, without waiting for it."""
         self._stopping = True
 
     def stop(self) -> None:
-        """The thread has ended, if it was ever started; one that hangs is left behind after ``JOIN_S``."""
+        """Stops the thread, if it was started. A thread that hangs is abandoned after ``JOIN_S``."""
         self._stopping = True
         if self._thread.ident is not None:
             self._thread.join(JOIN_S)

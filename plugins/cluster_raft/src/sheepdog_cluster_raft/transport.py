@@ -1,13 +1,14 @@
-"""The library's connections, with two rules of ours.
+"""The library's connections, with two additional rules.
 
-* No promise leaves this server before its journal is on disk: a vote or an answer that others count on survives power
-  loss. What cannot be stored is not sent, as if the connection were broken. The rule stands here because everything
-  passes here. Messages that promise nothing do not wait, so one flush serves all commands that came meanwhile.
-* Whoever has not shown that it knows the secret cannot make us keep much, be it somebody who comes to us or somebody at
-  the address of a member. The library decrypts and verifies a message before it unpickles it, but it waits for as many
-  bytes as a stranger announces, and for as many strangers as come.
+* The server sends no vote or acknowledgement before its journal is on disk, so what other servers rely on survives
+  power loss. If the flush fails, the message is dropped as if the connection were broken. The rule is enforced here
+  because every message passes through here. Messages that promise nothing do not wait, so one flush covers all commands
+  that arrived in the meantime.
+* A peer that has not proved that it knows the secret can use only little memory, on incoming and outgoing connections
+  alike. The library decrypts and verifies a message before it unpickles it. But it buffers as many bytes as an
+  unidentified peer (a *stranger*) announces, and accepts any number of strangers.
 
-A follower listens as well, for those who want to join by it. It answers them and does nothing else for them.
+A follower also listens, for sheep that join through it. It only answers their question of who votes.
 """
 
 from __future__ import annotations
@@ -25,29 +26,29 @@ logger = logging.getLogger(__name__)
 
 WHO_VOTES = "sheepdog_voters"  # the message that a member answers with the voters that it knows
 LISTEN_AGAIN_S = 1.0
-FIRST_BYTES_MAX = 4096  # of a message on a connection whose other side we do not know yet
+FIRST_BYTES_MAX = 4096  # the largest message from a peer that is not identified yet
 BYTES_MAX = 64 << 20  # of any other message; our batches are a few MiB
-STRANGERS_MAX = 64  # connections that have not said who they are
-STRANGER_S = 5.0  # that long
+STRANGERS_MAX = 64  # connections whose peers have not identified themselves
+STRANGER_S = 5.0  # the time that a peer has to identify itself
 
 WHICH_VOTERS, THESE_VOTERS = "which_voters", "these_voters"  # between servers (``voting``); others ignore them
 KEEPALIVE = "keepalive"  # ignored by all servers
 KEEPALIVE_S = 1.0
 CONNECTING_S = 2.0
-# A wish, at which place of the log it may come true, and whom to listen to.
+# Messages that need no flush: forwarded commands and their replies, questions about voters, and keepalives.
 NO_PROMISES = ("apply_command", "apply_command_response", WHICH_VOTERS, THESE_VOTERS, KEEPALIVE)
 
 LENGTH = struct.Struct("=i")
 
 
 def bound(conn: Any, known: Callable[[], bool]) -> None:  # Any: a connection of the library
-    """It ends when its other side sends more than there is reason to; whoever it is, or before it is ``known``."""
+    """Closes the connection when the peer exceeds the message size limit, which is lower until it is ``known``."""
 
     def acceptable(unparsed: bytes) -> bool:
         length = LENGTH.unpack_from(unparsed)[0] if len(unparsed) >= LENGTH.size else 0
         if known():
             return 0 <= length <= BYTES_MAX
-        # An honest stranger says one thing at a time, so it never fills more than two messages.
+        # A legitimate stranger sends one message at a time, so the buffer never holds more than two.
         return 0 <= length <= FIRST_BYTES_MAX and len(unparsed) <= 2 * FIRST_BYTES_MAX
 
     check_reads(conn, acceptable)
@@ -69,28 +70,28 @@ def bind_address(address: str) -> str:
 
 
 class GuardedTransport(LibraryTransport):
-    """As the library's; ``sync`` is called before any promise is sent, and says whether it can be."""
+    """The library's transport, which sends a vote or an acknowledgement only after ``sync`` has returned True."""
 
     def __init__(self, syncObj: Any, selfNode: Any, otherNodes: Any) -> None:
         self.sync: Callable[[], bool] = lambda: True
         self._since_s: dict[Any, float] = {}  # strangers, oldest first; Any: not typed
         self._answers_at = ""  # for messages
-        self._tried_s = float("-inf")  # to listen, in vain
+        self._tried_s = float("-inf")  # the time of the last failed attempt to listen
         self._tended_s = 0.0
         super().__init__(syncObj, selfNode, otherNodes)
         if selfNode is not None:
             self._answers_at = selfNode.address
 
     def listen(self, address: str) -> None:
-        """A follower answers there as soon as it can. A voter does anyway."""
+        """Makes a follower listen at this address as soon as it can. A voter always listens."""
         self._answers_at = address
         host, _, port = bind_address(address).rpartition(":")
         self.create_listener(host, port)
 
     def _keep_listening(self) -> None:
-        """Whoever listens does so again: the library gives up its port when a connection cannot be accepted.
+        """Reopens the listener, which the library closes when it cannot accept a connection.
 
-        A follower whose port is taken serves all the same; it listens when the port is free.
+        A follower whose port is in use works anyway, and starts to listen when the port is free.
         """
         if not self.listener_is_closed:
             return
@@ -125,7 +126,7 @@ class GuardedTransport(LibraryTransport):
         if message["type"] not in NO_PROMISES and not self.sync():
             return False
         if message["type"] == "next_node_idx":
-            message["term"] = self.term  # whose leader it is meant for
+            message["term"] = self.term  # identifies the leader that the answer is meant for
         sent: bool = super().send(node, message)
         return sent
 
@@ -136,7 +137,7 @@ class GuardedTransport(LibraryTransport):
         self._dismiss()
 
     def _dismiss(self) -> None:
-        """Strangers that are too many, or take too long, are gone."""
+        """Disconnects the strangers that have timed out, and the oldest ones if there are too many."""
         self._since_s = {conn: since for conn, since in self._since_s.items() if self.is_stranger(conn)}
         now_s = monotonic()
         for number, (conn, since_s) in enumerate(list(self._since_s.items())):

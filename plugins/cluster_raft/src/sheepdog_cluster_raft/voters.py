@@ -1,11 +1,11 @@
-"""Which servers vote, as the log itself says.
+"""The lists of voters, which are stored in the log itself.
 
-A list of voters is an entry of the log and counts from the moment when it stands there, agreed upon or not (section 4.1
-of Ongaro's thesis). Each list differs from the one before in a single server, so any majority of the one has somebody
-in common with any majority of the other. The list on the command line is the first one, and only that: if each server
-went by its own list, two of them could find a majority each while the lists are being changed.
+A list of voters is an entry of the log, and takes effect when it is appended, even before it is committed (section 4.1
+of Ongaro's thesis). Each list differs from the previous one by a single server, so any majorities of the two overlap.
+The command line only gives the initial list. If each server used its own list, two of them could each find a majority
+while the lists are being changed.
 
-The entry is a command like all others for a sheep that does not know it, which ignores it.
+A sheep of an older release sees an ordinary command in this entry, and ignores it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import cbor2
 
-MARK = "sheepdog voters"  # spares us a look into every command
+MARK = "sheepdog voters"  # finds these entries without unpickling every command
 REGULAR = b"\0"  # how the library marks a call of ours
 
 
@@ -23,7 +23,7 @@ REGULAR = b"\0"  # how the library marks a call of ours
 class Voters:
     """A list of voters.
 
-    :param index: of its entry in the log; 0 for the one that the cluster began with.
+    :param index: the index of its entry in the log; 0 for the cluster's initial list.
     """
 
     index: int
@@ -31,7 +31,7 @@ class Voters:
 
 
 def voters_in(command: bytes) -> tuple[tuple[str, ...], int] | None:
-    """The list that a command of the library's log brings, and the index of the one before; None if it brings none."""
+    """The list of voters in a command of the library's log and the index of the previous list, or None."""
     if command[:1] != REGULAR or MARK.encode() not in command:
         return None
     # our own log, which was pickled by the library and came over its authenticated connections
@@ -42,20 +42,20 @@ def voters_in(command: bytes) -> tuple[tuple[str, ...], int] | None:
         _, _, mark, addresses, before, *_ = cbor2.loads(call[1][0])
     except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError):
         return None
-    if mark != MARK or not isinstance(addresses, list):  # somebody else's text
+    if mark != MARK or not isinstance(addresses, list):  # another entry that contains the same text
         return None
     return tuple(map(str, addresses)), int(before)
 
 
 class VoterLists:
-    """The lists that stand in a log, kept up to date by the journal."""
+    """The lists of voters in a log. The journal keeps them up to date."""
 
     def __init__(self, first: Voters) -> None:
         self.first = first
-        """The one that counted where the log begins."""
+        """The list that applied at the beginning of the log."""
         self._later: list[Voters] = []
         self.known: Voters | None = None
-        """A committed list that a damaged log has lost. It counts until the log has it again, or its successor."""
+        """A committed list that a damaged log has lost. It applies until the log has it again, or its successor."""
 
     @property
     def newest(self) -> Voters:
@@ -63,11 +63,11 @@ class VoterLists:
         return self.known if self.known is not None and self.known.index > logged.index else logged
 
     def at(self, index: int) -> Voters:
-        """The one that counted at this entry."""
+        """The list that applied at this entry."""
         return next((voters for voters in reversed(self._later) if voters.index <= index), self.first)
 
     def added(self, command: bytes, index: int) -> None:
-        """The log has this entry now."""
+        """Records that this entry was appended to the log."""
         found = voters_in(command)
         if found is not None:
             self._later.append(Voters(index, found[0]))
@@ -75,10 +75,10 @@ class VoterLists:
                 self.known = None
 
     def cut(self, index: int) -> None:
-        """The entries from this one on are gone."""
+        """Records that the entries from this index on were removed."""
         self._later = [voters for voters in self._later if voters.index < index]
 
     def restart(self, first: Voters) -> None:
-        """A snapshot took the place of the whole log."""
+        """Records that a snapshot has replaced the whole log."""
         self.first = first
         self._later.clear()

@@ -1,11 +1,12 @@
-"""The library's server, with the voters that its log says (see ``voters``).
+"""The library's server, with the voters taken from its log (see ``voters``).
 
-The library can change its members too, but it forgets to wait until the change before is agreed upon, goes by the old
-list between a restart and the next agreement, and leaves a removed server in the belief that it votes.
+The library can change its members too, but it does not wait until the previous change is committed, uses the old list
+between a restart and the next commit, and does not notify a server that it was removed.
 
-Only the leader hands out the log, and the library talks only to voters that it knows. So a server that has missed the
-entry with a new voter would never hear of it once that one leads. Who hears no leader therefore asks the others for
-their lists, and lets the strangers in them connect as *guests*: they may lead, and count for no majority.
+Only the leader distributes the log, and the library connects only to voters that it knows. A server that has missed the
+entry with a new voter would therefore never receive it once that voter leads. So a server without a leader asks the
+others for their lists, and lets the unknown servers in them connect as *guests*. A guest may lead, but does not count
+towards a majority.
 
 The answers also serve as a pre-vote (section 9.6 of Ongaro's thesis on Raft): a voter stands for election only when a
 majority has no leader either. So a voter that is cut off, or returns, does not depose a leader that works. That makes
@@ -28,7 +29,7 @@ from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
 
 STAGGER_S = 0.1  # between the candidacies of voters whose leader is gone, so that they do not split the vote
 HEARTBEATS = 5  # of an idle leader within ``raftMinTimeout``
-PRE_VOTE_S = 0.05  # between rounds of questions; an answer counts for ``raftMinTimeout``
+PRE_VOTE_S = 0.05  # between rounds of questions; an answer is valid for ``raftMinTimeout``
 
 
 class VotingLog(LibraryServer):
@@ -36,13 +37,13 @@ class VotingLog(LibraryServer):
 
     lists: VoterLists
     address: str | None = None
-    """Where others reach us, be it as a voter or not."""
+    """The address at which other servers reach this one, as a voter or as a follower."""
     votes = False
     had = (0, 0)
     """The term and the index of the last entry before the start, until the log has got that far again."""
     _guests: frozenset[str] = frozenset()
-    _led_s = -math.inf  # when we last heard a leader whose connection still stands
-    _asked_s = -math.inf  # when we last asked for want of one
+    _led_s = -math.inf  # when a leader that is still connected last sent a message
+    _asked_s = -math.inf  # when this server last asked the others because it had no leader
     _sent = (-math.inf, -1)  # as the leader: when we last sent entries, and with which commit index
     _leaderless: Mapping[str, float] = MappingProxyType({})  # voters without a leader -> when they said so
 
@@ -62,15 +63,16 @@ class VotingLog(LibraryServer):
 
     @property
     def misplaced(self) -> bool:
-        """The log wants a vote of us and this server gives none, or the other way round: another one must take over."""
+        """Whether the log gives this server another role than it has, so that a new server must replace it."""
         return self._is_current is True and (self.address in self.voters.addresses) != self.votes
 
     @property
     def _is_current(self) -> bool | None:
-        """Whether we have all that the others agreed upon; None if we have not heard yet.
+        """Whether this server has all committed entries; None if it has not heard from a leader yet.
 
-        While we have not, the lists that we come by are history. Ours may then be another one than that of our last
-        entry, which does no harm because nobody who is behind can become the leader.
+        While it catches up, the lists of voters that it receives are outdated, and it does not apply them. Its list may
+        then differ from that of its last entry. That is harmless, because a server that is behind cannot become the
+        leader.
         """
         agreed = self.leader_commit_index
         return None if agreed is None else bool(self.entries[-1][1] >= agreed)
@@ -79,7 +81,7 @@ class VotingLog(LibraryServer):
         if not self.abstains:
             self.had = (0, 0)
         if self._is_current is False or self.abstains:
-            self.election_deadline_s = math.inf  # until somebody leads us again
+            self.election_deadline_s = math.inf  # until a leader contacts this server again
         if self.is_leader:
             self._admit(frozenset())
         elif not self._is_led:
@@ -116,7 +118,7 @@ class VotingLog(LibraryServer):
 
     @property
     def _stagger_s(self) -> float:
-        """Another time for each voter."""
+        """The delay before this voter stands for election, which differs for each voter."""
         rank: int = sum(node.id < (self.address or "") for node in self.otherNodes if self.isNodeConnected(node))
         return PRE_VOTE_S + STAGGER_S * rank
 
@@ -128,7 +130,10 @@ class VotingLog(LibraryServer):
             self.election_deadline_s = min(self.election_deadline_s, soon_s)
 
     def send_entries(self) -> None:
-        """The library calls this with every tick. Without news it is a heartbeat, and most of those can be left out."""
+        """The library calls this on every tick.
+
+        Without new entries it is a heartbeat, and most of those are skipped.
+        """
         now_s, (sent_s, committed) = monotonic(), self._sent
         behind = self.has_unsent_entries()
         if behind or committed != self.raftCommitIndex or now_s - sent_s > self.conf.raftMinTimeout / HEARTBEATS:
@@ -136,7 +141,7 @@ class VotingLog(LibraryServer):
             super().send_entries()
 
     def tell_followers(self) -> None:
-        """A leader that stops tells what is committed. Else the others would learn of its leave from the next one."""
+        """A stopping leader sends its commit index. Otherwise the others would see it leave only after an election."""
         if self.is_leader:
             self.send_entries()
 
@@ -159,7 +164,7 @@ class VotingLog(LibraryServer):
             super().receive(node, message)
 
     def _admit(self, addresses: frozenset[str]) -> None:
-        """Those of them are guests that the library does not know, and no others."""
+        """Makes guests of the addresses that the library does not know, and drops all other guests."""
         if addresses == self._guests:
             return
         guests = addresses - {self.address, *(node.id for node in self.otherNodes)}
@@ -169,10 +174,10 @@ class VotingLog(LibraryServer):
             self.transport.addNode(TCPNode(address))
         self._guests = guests
 
-    # -- a leader asks itself before it appends -----------------------------------------------------------------
+    # -- the leader checks changes of voters --------------------------------------------------------------------------
 
     def append_commands(self) -> None:
-        """The library appends what members want. It asks about changes only while it is configured to know them."""
+        """Appends the waiting commands. The library only checks changes while ``dynamicMembershipChange`` is set."""
         self.conf.dynamicMembershipChange = True
         try:
             super().append_commands()
@@ -184,8 +189,11 @@ class VotingLog(LibraryServer):
         return voters_in(command) if self.conf.dynamicMembershipChange else None
 
     def allows_change(self, change: tuple[tuple[str, ...], int]) -> bool:
-        """Whether the list may be appended: one server more or less than the one before, which is agreed upon, as is
-        something of this leader's own term. A leader does not remove itself; it hands over first."""
+        """Whether the leader may append this list of voters.
+
+        It must differ by one server from the previous list. That list must be committed, and so must an entry of this
+        leader's own term. A leader does not remove itself; it hands over first.
+        """
         addresses, before = change
         voters = self.voters
         agreed = self.raftLastApplied >= max(voters.index, self.term_start_index or 0)
@@ -195,7 +203,7 @@ class VotingLog(LibraryServer):
     # -- following the log --------------------------------------------------------------------------------------
 
     def go_by_log(self) -> None:
-        """Those who vote are those whom the log names. To be called after everything that may have changed the log."""
+        """Makes the library's voters match those in the log. Call it after anything that may have changed the log."""
         if not self._is_current:
             return
         wanted = set(self.voters.addresses) - {self.address if self.votes else None}
