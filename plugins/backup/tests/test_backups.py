@@ -70,8 +70,10 @@ def test_only_changes_are_read(vault, flock):
 
 
 def test_idle_volumes_cost_nothing(vault, flock):
-    """A volume that nobody has written to gets a backup and no new snapshot. The old one serves later on, also when the
-    backup that it was made for is forgotten."""
+    """An unchanged volume gets a backup but no new snapshot.
+
+    The old snapshot remains a base, even when the backup that it was taken for is forgotten.
+    """
     flock.create("a", 8 * MiB)
     flock.write("a", 1, data(1))
     flock.write("a", 5, data(5))
@@ -143,7 +145,7 @@ def test_broken_upload(vault, flock, monkeypatch):
 
 
 def test_unreadable_volume(vault, flock):
-    """A volume of which something is lost in the cluster keeps nobody else from being saved."""
+    """A volume with lost objects does not prevent the backup of the others."""
     for name in "ab":
         flock.create(name, 4 * MiB)
         flock.write(name, 1, data(name))
@@ -155,7 +157,7 @@ def test_unreadable_volume(vault, flock):
 
 @pytest.fixture
 def hasty(monkeypatch):
-    """Signs of life come and are missed after fractions of a second."""
+    """Shortens the heartbeat and polling intervals to fractions of a second."""
     monkeypatch.setattr(visits, "BEAT_S", 0.05)
     monkeypatch.setattr(visits, "LOOK_S", 0.01)
 
@@ -189,7 +191,7 @@ def test_two_runs_at_once(vault, flock):
 
 @pytest.mark.usefixtures("hasty")
 def test_space_is_not_freed_beside_a_run(vault, flock):
-    """Backups are forgotten at any time; pieces go when nobody is at work who may rely on them."""
+    """Backups can be forgotten at any time, but chunks are only freed when no run may rely on them."""
     flock.create("a", 4 * MiB)
     for seed in (1, 2):
         flock.write("a", 1, data(seed))
@@ -209,7 +211,7 @@ def test_space_is_not_freed_beside_a_run(vault, flock):
 
 
 def test_dead_runs_hold_nobody_up(vault, flock, monkeypatch):
-    """Who gives no sign of life is taken for dead, and finds that out himself if he was not."""
+    """A run without heartbeats is declared dead, and detects that if it was still alive."""
     monkeypatch.setattr(visits, "LOOK_S", 0.01)
     monkeypatch.setattr(visits, "DEAD_S", 0.1)
     flock.create("a", 4 * MiB)

@@ -104,7 +104,7 @@ def test_a_change_across_blocks(vault):
 
 
 def test_patches_are_bounded(vault, flock):
-    """Patches are merged, and a block is stored anew once they cover half of it. Pruning keeps what is needed."""
+    """Patches are merged, and a block is stored again once they cover half of it. Pruning keeps what is needed."""
     base, chance, sent = first_block(vault).base, random.Random(1), 0
     for run in range(2 * PATCHES_MAX + 1):
         flock.change(0, chance.randrange(16) * PAGE + 512, data(100 + run))

@@ -68,7 +68,7 @@ def test_files(place):
 
 
 def test_shares(tmp_path, monkeypatch):
-    """A file system without links and without flushes of directories does, too. Nobody else looks into a new place."""
+    """A file system without links or directory flushes works too. A new repository is private to its owner."""
 
     def refuse(*_):
         raise PermissionError(1, "Operation not permitted")
@@ -98,7 +98,7 @@ def test_encrypted(place):
 
 
 def test_other_places(place):
-    """What is no place for backups is left alone, with a reason."""
+    """A location that is not a backup repository is left unchanged, and the error says why."""
     with pytest.raises(ConfigError, match="there are no backups in"):
         open_vault(place, None)
     place.write("letter.txt", b"dear")
@@ -197,7 +197,7 @@ def test_names():
 
 
 def test_where_keys_come_from(tmp_path):
-    """Options, the environment, then the files of other S3 tools; without any nobody is asked for keys."""
+    """Keys come from options, the environment, then the AWS files. Without any, no metadata service is queried."""
     home = {"HOME": str(tmp_path)}
     with pytest.raises(ConfigError, match="no S3 credentials: set AWS_ACCESS_KEY_ID"):
         s3_settings(environment=home)

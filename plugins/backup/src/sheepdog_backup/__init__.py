@@ -1,7 +1,7 @@
 """Backups of many volumes in a directory or an S3 bucket: incremental, deduplicated, compressed, encrypted if wanted.
 
-The engine works for any program. It gets a place (``open_place``, ``open_vault``) and a cluster, of which it wants what
-``cluster`` says; ``sheepdog.client.states.VolumeStates`` is one. docs/backup.md describes the commands.
+Any program can use this engine. It needs a backup repository (``open_place``, ``open_vault``) and a cluster with the
+interfaces in ``cluster``, such as ``sheepdog.client.states.VolumeStates``. docs/backup.md describes the commands.
 """
 
 from sheepdog_backup.checking import Cost, Findings, check, remove_damaged

@@ -1,4 +1,4 @@
-"""Looks whether everything that backups need is there, and says what each damage costs."""
+"""Checks that every chunk that the backups need exists, and reports the data that any damage affects."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Progress = Callable[[int, int], None]
 
 
 class Cost(NamedTuple):
-    """What a backup has lost."""
+    """The byte ranges that one backup has lost."""
 
     name: str
     run: str
@@ -31,11 +31,11 @@ class Cost(NamedTuple):
 
 @dataclass
 class Findings:
-    """Of a whole place.
+    """The result of checking a whole repository.
 
-    :param damaged: pieces that are missing or not what was written; ``lost_lists`` are among them.
+    :param damaged: chunks that are missing or corrupt, including ``lost_lists``.
     :param unreadable: records that are damaged; their backups are lost.
-    :param costs: of the pieces.
+    :param costs: the data that the damaged chunks affect.
     """
 
     backups: int = 0
@@ -48,13 +48,13 @@ class Findings:
 
 
 def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda done, total: None) -> Findings:
-    """Reads what says what backups are, and looks whether all that it names is there. Runs may go on meanwhile.
+    """Reads the records of all backups, and checks that their chunks exist. Backups may run at the same time.
 
-    :param read_all: reads the content, too.
-    :param progress: of that, in bytes.
+    :param read_all: also reads and verifies the chunks.
+    :param progress: receives the progress of that reading, in bytes.
     """
     found = Findings()
-    # Records first: a run writes its record last, so all pieces of these are in the listing that follows.
+    # A run writes its record last, so the listing that follows has all chunks of the records listed here.
     files = files_of(vault)
     there = Names()
     for number in range(256):
@@ -84,8 +84,8 @@ def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda d
 
 
 def _find_costs(vault: Vault, found: Findings, files: Sequence[str], lists: set[bytes], bad: set[bytes]) -> set[bytes]:
-    """The findings have what the bad pieces cost. Returns those that backups need which are not forgotten by now."""
-    lost: dict[bytes, dict[int, set[bytes]] | None] = {}  # of each list: its bad pieces by block; None if it is lost
+    """Adds the data that the bad chunks affect to the findings. Returns the bad chunks that a backup still needs."""
+    lost: dict[bytes, dict[int, set[bytes]] | None] = {}  # by list: its bad chunks by block; None if the list is lost
     for name, listed in _lists(vault, lists):
         missing = {number: chunks for number, block in enumerate(listed or ()) if (chunks := bad & {*block.chunks})}
         lost[name] = None if listed is None else missing
@@ -111,9 +111,9 @@ def _find_costs(vault: Vault, found: Findings, files: Sequence[str], lists: set[
 
 
 def remove_damaged(vault: Vault, found: Findings) -> None:
-    """Those of the files that are still damaged are gone, and the next run reads every volume in full.
+    """Removes the files that are still damaged, and makes the next run read every volume in full.
 
-    :raises Busy: another program is at work in the place; nothing is removed.
+    :raises Busy: another program is using the repository, and nothing was removed.
     """
 
     def is_damaged(file: str) -> bool:
@@ -132,7 +132,7 @@ def remove_damaged(vault: Vault, found: Findings) -> None:
         still = [file for file, damaged in in_parallel(is_damaged, [*found.unreadable, *found.damaged]) if damaged]
         if found.damaged:
             note_repair(vault, found.lost_lists)
-            vault.place.delete(files_of(vault, UNFINISHED))  # no run goes on from them now
+            vault.place.delete(files_of(vault, UNFINISHED))  # no run may resume from them now
         visit.remove(still)
 
 
@@ -149,7 +149,7 @@ def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[B
 
 
 def _damaged(vault: Vault, total: int, progress: Progress) -> set[bytes]:
-    """Pieces that are there, and not what was written. Also those that no backup needs: the next one may use them."""
+    """The chunks that exist but are corrupt. Unused ones count too, because the next backup may reuse them."""
 
     def look(piece: tuple[bytes, str, int]) -> tuple[int, bytes | None]:
         name, file, size = piece

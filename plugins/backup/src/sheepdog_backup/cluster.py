@@ -1,4 +1,4 @@
-"""What the engine needs of a cluster. ``sheepdog.client.states.VolumeStates`` has it; tests bring their own."""
+"""The interfaces that the engine needs from a cluster. ``sheepdog.client.states.VolumeStates`` implements them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class State(Protocol):
     def name(self) -> str: ...
     @property
     def tag(self) -> str:
-        """Of a snapshot; empty for the volume itself."""
+        """The tag of a snapshot; empty for the working volume."""
 
     @property
     def vid(self) -> int: ...
@@ -27,41 +27,45 @@ class State(Protocol):
 
     @property
     def objects(self) -> int:
-        """So many have data."""
+        """The number of objects that have data."""
 
 
 class Source(Protocol):
-    """A cluster whose volumes are saved. Threads may ask at once."""
+    """A cluster whose volumes are backed up. It must be thread-safe."""
 
     def freeze(
         self, names: Sequence[str], tag: str, unless: Mapping[str, Any]
     ) -> tuple[Sequence[State], Mapping[str, str]]:
-        """The volumes have snapshots with that tag, of one moment as far as the cluster can do that. Of which volumes
-        there can be none is in the second part, with the reason.
+        """Snapshots the volumes with that tag, at one point in time as far as the cluster can.
 
-        :param unless: states of volumes that need no new one if they are still as in that. They are in neither part.
+        Returns the snapshots, and the reason for each volume that cannot have one.
+
+        :param unless: earlier snapshots, by volume. A volume that has not changed since needs no new one, and is in
+            neither result.
         """
 
     def owners(self, vid: int, objects: int) -> bytes:
-        """Four bytes for each of so many objects. Equal ones at the same place in two states of a volume mean equal
-        content, and zeros that there is none."""
+        """The four-byte owner of each of the first ``objects`` objects.
+
+        Equal owners at the same index in two states of a volume mean equal content. Zero means that there is no data.
+        """
 
     def read(self, owner: int, index: int, offset: int, length: int) -> bytes | bytearray | memoryview:
-        """Bytes of an object that a frozen state has."""
+        """Reads from an object of a snapshot."""
 
     def remove(self, name: str, tag: str) -> None:
-        """The snapshot is gone. That it was gone before is no error."""
+        """Deletes the snapshot. It is not an error if it does not exist."""
 
 
 @runtime_checkable
 class IdentifiedSource(Protocol):
     """A ``Source`` that has ids. Its states have an ``identity`` that no other state ever gets.
 
-    The engine also works without: it takes the ``vid`` for the id, and all such sources for one cluster.
+    Without this interface the engine uses the ``vid`` as the id, and treats all such sources as one cluster.
     """
 
     def identity(self) -> str:
-        """Tells the cluster from all others."""
+        """The unique id of the cluster."""
 
     def exists(self, state: Any) -> bool:  # Any: the source's own kind of ``State``
         """Whether the state has not been deleted."""
@@ -77,10 +81,10 @@ class SourceOfEncryption(Protocol):
 
 @runtime_checkable
 class SourceOfChanges(Protocol):
-    """A ``Source`` that can tell which parts of an object have changed, so that the others need not be read."""
+    """A ``Source`` that reports which parts of an object have changed, so that the others need not be read."""
 
     def changes(self, owner: int, before: int, index: int, object_bytes: int) -> Sequence[tuple[int, int]]:
-        """The (offset, length) of the ranges outside which two objects of frozen states are equal, in ascending order.
+        """The (offset, length) of the ranges in which two objects of snapshots may differ, in ascending order.
 
         :param before: the owner of the object to compare with, or 0 for zeros.
         """
@@ -116,35 +120,37 @@ class Made(Protocol):
 
     @property
     def present(self) -> bytes:
-        """One byte for each object: not 0 if an earlier, interrupted attempt has written it as a whole."""
+        """One byte for each object, nonzero if an earlier, interrupted attempt has written the whole object."""
 
     def write(self, index: int, parts: Iterable[tuple[int, bytes]]) -> None:
-        """The object has these bytes at these offsets, and zeros elsewhere. They are taken one by one; without
-        any there is no object."""
+        """Writes these bytes at these offsets, and leaves zeros elsewhere in the object.
+
+        The parts are consumed one by one. Without any parts, the volume has no object at this index.
+        """
 
     def complete(self) -> None:
-        """Everything is written: clients can open the volume."""
+        """Marks the volume as complete, so that clients can open it."""
 
 
 @runtime_checkable
 class MadeInFull(Made, Protocol):
-    """A ``Made`` that can also get attributes and snapshots. After a snapshot, ``present`` begins anew."""
+    """A ``Made`` that also supports attributes and snapshots. Each snapshot resets ``present``."""
 
     @property
     def snapshots(self) -> Sequence[str]:
-        """The tags of those that it has, from an earlier attempt too."""
+        """The tags of the volume's snapshots, including those of an earlier attempt."""
 
     def resize(self, size_bytes: int) -> None:
-        """The volume has that size, and no object behind it."""
+        """Sets the size of the volume, and removes the objects beyond it."""
 
     def snapshot(self, tag: str) -> None:
-        """What is written so far is a snapshot."""
+        """Takes a snapshot of what has been written so far."""
 
     def set_attributes(self, attributes: Mapping[bytes, bytes]) -> None:
-        """The volume has exactly these."""
+        """Replaces all attributes of the volume."""
 
     def record_encryption(self, record: str) -> None:
-        """The volume has that record of ``SourceOfEncryption``."""
+        """Stores the record that ``SourceOfEncryption`` returned."""
 
 
 class Target(Protocol):
@@ -153,9 +159,9 @@ class Target(Protocol):
     def make(
         self, name: str, size_bytes: int, object_bytes: int, redundancy: str, settings: Mapping[str, str], origin: str
     ) -> Made:
-        """A new volume of that name that nobody can open yet; or the one that was begun from the same ``origin``.
+        """Creates a volume that clients cannot open yet, or resumes the one that was begun from the same ``origin``.
 
         A target whose volumes are ``MadeInFull`` also takes ``snapshots``, the tags that the volume is going to get.
 
-        :raises VdiExists: another one has the name.
+        :raises VdiExists: another volume has the name.
         """

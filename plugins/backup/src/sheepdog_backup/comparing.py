@@ -16,7 +16,7 @@ from sheepdog_backup.vault import HOLE, Vault
 
 
 def snapshot_of(vault: Vault, backup: Backup, states: Iterable[State]) -> State | None:
-    """The one among the states of the backup's cluster that it was made from, under whatever name."""
+    """Finds the snapshot that the backup was made from, even if it was renamed, among the states of its cluster."""
     if backup.state:
         return next((state for state in states if state_id(state) == backup.state), None)
     wanted = (backup.name, tag_of(vault, backup.snapshot))  # release 1.1 records no id
@@ -28,7 +28,7 @@ def compare(
 ) -> list[Range]:
     """Where the backup differs from the snapshot. Only the chunks of patched blocks are read; ``check`` reads all.
 
-    :param advance: is told of the bytes that were read.
+    :param advance: receives the number of bytes of each read.
     :raises Damaged: a list of the backup is damaged, or a chunk of a patched block.
     :raises RequestError: the snapshot cannot be read, or was deleted meanwhile.
     """

@@ -1,7 +1,8 @@
-"""Region, endpoint and keys for S3, from where other S3 tools take them.
+"""Finds the S3 region, endpoint and keys where other S3 tools look for them.
 
-That is the environment first, then the profile in the files ``credentials`` and ``config`` of ``~/.aws``. Where neither
-has keys nor names a provider of them nobody is asked: a host that is no machine of the cloud would wait for an answer.
+The environment comes first, and then the profile in the files ``credentials`` and ``config`` of ``~/.aws``. If neither
+has keys or names a credential provider, the cloud's metadata service is not queried, because a host outside the cloud
+would wait for its answer.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ _PROVIDERS = (
 
 
 def s3_settings(endpoint: str | None = None, environment: Mapping[str, str] = os.environ) -> S3Config:
-    """For ``obstore``.
+    """The S3 settings for ``obstore``.
 
-    :param endpoint: comes before what else is said.
-    :raises ConfigError: there are no keys; the message says where they can be.
+    :param endpoint: overrides the environment and the files.
+    :raises ConfigError: there are no keys; the message says where to put them.
     """
     profile = environment.get("AWS_PROFILE") or "default"
     home = Path(environment.get("HOME") or "~").expanduser() / ".aws"
@@ -65,7 +66,7 @@ _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 
 
 def _section(path: Path, *names: str) -> dict[str, str]:
-    """What the first of these sections says; nothing where there is none.
+    """The settings of the first of these sections that the file has; empty if it has none.
 
     :raises ConfigError: the file is malformed.
     """

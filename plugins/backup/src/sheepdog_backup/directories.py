@@ -21,7 +21,7 @@ INCOMING = "incoming"  # files that are being written
 
 
 class Directory:
-    """The root of a place. Threads may use it at once. All methods raise ``OSError``."""
+    """The directory of a repository. It is thread-safe, and all methods raise ``OSError``."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -30,9 +30,9 @@ class Directory:
         self._syncing = threading.Lock()
 
     def write(self, name: str, data: bytes, *, only: bool = False) -> None:
-        """The file is on the disk as a whole. If that fails, a new file is not there.
+        """Writes the file atomically and durably. If that fails, no new file remains.
 
-        :param only: raises ``FileExistsError`` if there is one.
+        :param only: raise ``FileExistsError`` if the file exists.
         """
         target, new = self._root / name, self._root / INCOMING / secrets.token_hex(8)
         self._make(new.parent)
@@ -56,11 +56,11 @@ class Directory:
         except OSError:
             if not existed:
                 with suppress(OSError):
-                    target.unlink()  # a second fsync would report success, whatever has become of the name
+                    target.unlink()  # a second fsync would succeed even if the name is not durable
             raise
 
     def _link(self, directory: Path) -> None:
-        """The directory exists, and so do its name and those above it after a power cut."""
+        """Creates the directory, and makes its name and those of its parents durable."""
         if directory not in self._linked:
             self._link(directory.parent)
             self._make(directory)
@@ -92,7 +92,7 @@ class Directory:
         self._found.add((self._root / name).parent)
 
     def sync(self) -> None:
-        """The files that are relied on are on the disk."""
+        """Makes the files that were passed to ``rely_on`` durable."""
         with self._syncing:
             for directory in list(self._found):
                 self._found.discard(directory)
@@ -100,20 +100,20 @@ class Directory:
                 sync_directory(directory, if_supported=True)
 
     def removed(self, names: Iterable[str]) -> None:
-        """These files stay removed after a power cut: a record that came back would name pieces that are freed."""
+        """Makes the removal of these files durable. A record that reappeared would name chunks that were freed."""
         for directory in {(self._root / name).parent for name in names}:
             with suppress(FileNotFoundError):
                 sync_directory(directory, if_supported=True)
 
     def clean(self) -> None:
-        """What interrupted writers left is gone."""
+        """Removes the files that interrupted writers left."""
         for path in (self._root / INCOMING).glob("*"):
             with suppress(OSError):
                 path.unlink()
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """The directory exists, also after a power cut."""
+    """Creates the directory and its parents durably."""
     if not path.is_dir():
         make_directory(path.parent)
         path.mkdir(mode, exist_ok=True)
@@ -121,7 +121,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 
 
 def _name_new(new: Path, target: Path) -> bool:
-    """The file has its name, unless there is one of that name."""
+    """Gives the new file the name ``target``. Returns False if that name exists."""
     try:
         os.link(new, target)
     except FileExistsError:

@@ -1,7 +1,7 @@
-"""Forgets backups, and frees what no other needs.
+"""Forgets backups, and frees the chunks that no remaining backup needs.
 
-Backups are forgotten at any time. Space is freed only while no other program is at work in the place: a run relies on
-pieces that no backup names yet. If one is, the next program that forgets something frees the space.
+Backups can be forgotten at any time. Space is freed only while no other program uses the repository, because a running
+backup relies on chunks that no record names yet. Otherwise the next program that forgets a backup frees the space.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from sheepdog_backup.vault import NAME_BYTES, PIECES, Damaged, Vault
 from sheepdog_backup.visits import Busy, alone
 
 Kept = Callable[[Iterable[float]], Collection[float]]
-"""Those of the times whose backups stay. It gets them in the order in which the backups were made."""
+"""A retention rule: selects the times of the backups to keep. It gets them in the order of their creation."""
 
 REPAIR = "no space is freed until 'dog backup check --read-all --remove-damaged' has removed it"
 _PIECE = re.compile(f"[0-9a-f]{{{2 * NAME_BYTES}}}")
@@ -43,13 +43,13 @@ def forget(
     replaced: bool = False,
     spare: str = "",
 ) -> int:
-    """Of each of the volumes only those backups are left that ``kept`` names. Returns how many are gone.
+    """Forgets the backups of these volumes that ``kept`` does not select, and returns their number.
 
-    The rule is applied to each cluster's backups apart. A backup whose record is damaged does not count for the rule,
-    and goes only if the rule keeps none.
+    The rule applies to each cluster's backups separately. A backup whose record is damaged does not count for the rule,
+    and is only removed if the rule keeps none.
 
-    :param names: of volumes, ``None`` for all.
-    :param cluster: only the backups of this one.
+    :param names: the volumes, or ``None`` for all.
+    :param cluster: only the backups of this cluster.
     :param replaced: also the last backup of each earlier volume with the same name, which otherwise stays.
     :param spare: a run whose backups stay in any case.
     """
@@ -77,7 +77,7 @@ def _surplus(vault: Vault, series: Sequence[Entry], kept: Kept, replaced: bool) 
 
 
 def free(vault: Vault) -> tuple[int | None, str]:
-    """The bytes of pieces that no backup needed and that are gone; or ``None``, and who is at work in the place.
+    """Deletes unneeded chunks. Returns the bytes freed, or ``None`` and the user and host that use the repository.
 
     :raises Damaged: a record or a list is damaged, so that it is unknown what its backup needs. Nothing is freed.
     """
@@ -101,7 +101,7 @@ def free(vault: Vault) -> tuple[int | None, str]:
 
 
 def pieces(vault: Vault, number: int) -> Iterator[tuple[bytes, str, int]]:
-    """Name, file and size of the pieces that are there, of one of 256 parts."""
+    """The name, file and size of each stored chunk whose name begins with the byte ``number``."""
     for file, size in vault.place.names(f"{PIECES}/{number:02x}"):
         text = file.rpartition("/")[2]
         if _PIECE.fullmatch(text):
@@ -109,19 +109,19 @@ def pieces(vault: Vault, number: int) -> Iterator[tuple[bytes, str, int]]:
 
 
 def forget_unfinished(vault: Vault, name: str) -> None:
-    """What interrupted runs have stored of the volume is not needed any more."""
+    """Removes the notes of the volume's interrupted runs, so that their chunks can be freed."""
     vault.place.delete([file for file, _ in vault.place.names(f"{UNFINISHED}/{vault.hidden(name)}")])
 
 
 def _needed(vault: Vault) -> Names:
-    """All pieces that are named by a backup, or by the note of an interrupted run."""
+    """All chunks that a backup or the note of an interrupted run names."""
     lists: set[bytes] = set()
     for _, backup in read_many(vault, files_of(vault, BACKUPS)):
         if isinstance(backup, Damaged):
             raise Damaged(f"{backup}; {REPAIR}")
         lists.update(backup.all_lists())
     for _, note in read_many(vault, files_of(vault, UNFINISHED)):
-        if isinstance(note, Backup):  # no run goes on from a damaged one
+        if isinstance(note, Backup):  # no run resumes from a damaged note
             lists.update(note.all_lists())
     lost = lost_lists(vault)
 

@@ -1,8 +1,9 @@
 """The order of a volume's backups, and which cluster has made each.
 
-Sequence numbers give the order, because clocks can be wrong. So that a listing tells it without reading every record,
-each backup has an empty file ``index/VOLUME/ID.SEQUENCE.CLUSTER.IDENTITY``. Records of release 1.1 have neither a
-number nor a cluster. They count as the newest until the next run numbers them and adopts them for its cluster.
+Sequence numbers give the order, because clocks can be wrong. Each backup has an empty file
+``index/VOLUME/ID.SEQUENCE.CLUSTER.IDENTITY``, so a listing shows the order without reading every record. Records of
+release 1.1 have neither a number nor a cluster. They count as the newest until the next run numbers them and adopts
+them for its cluster.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ KEY_CHARACTERS = 16
 
 
 class Entry(NamedTuple):
-    """One backup. ``hidden`` stands for the volume's name; ``cluster`` and ``volume`` are ids as ``key_of`` hides them.
+    """One backup. ``hidden`` is the hash of the volume's name; ``cluster`` and ``volume`` are hashes by ``key_of``.
 
     :param sequence: 0 for a backup that has no number yet.
     """
@@ -45,18 +46,18 @@ class Ambiguous(PlaceError):
 
 
 def key_of(vault: Vault, identity: str) -> str:
-    """Stands for the id of a cluster or a volume in names of files; empty for none."""
+    """The hash that represents a cluster or volume id in file names; empty for an empty id."""
     return vault.hidden(identity)[:KEY_CHARACTERS] if identity else ""
 
 
 def entry_of(vault: Vault, backup: Backup) -> Entry:
-    """What the index says of that backup."""
+    """The index entry for that backup."""
     keys = key_of(vault, backup.cluster), key_of(vault, backup.volume)
     return Entry(vault.hidden(backup.name), backup.run, backup.sequence, *keys)
 
 
 def indexed(vault: Vault, name: str | None = None) -> dict[str, tuple[str, Entry]]:
-    """The files of the index with what each says, by the file of its record, which may be gone."""
+    """Each index file with its entry, keyed by the file of its record, which may no longer exist."""
     found = {}
     for file, _ in sorted(vault.place.names(INDEX if name is None else f"{INDEX}/{vault.hidden(name)}")):
         match file.replace("/", ".").split("."):
@@ -69,10 +70,11 @@ def indexed(vault: Vault, name: str | None = None) -> dict[str, tuple[str, Entry
 def history(vault: Vault, name: str | None = None) -> dict[str, list[Entry]]:
     """The backups of each volume as ``Vault.hidden`` names it, the oldest first.
 
-    :param name: of this volume alone.
+    :param name: only this volume.
     """
     plain = [Entry(hidden, run) for hidden, runs in known(vault, name).items() for run in runs]
-    entries = {file: entry for file, (_, entry) in indexed(vault, name).items()}  # second: it is written first
+    # Listed second because it is written first.
+    entries = {file: entry for file, (_, entry) in indexed(vault, name).items()}
     for file, backup in read_many(vault, [entry.file for entry in plain if entry.file not in entries]):
         if isinstance(backup, Backup):
             entries[file] = entry_of(vault, backup)
@@ -85,9 +87,9 @@ def history(vault: Vault, name: str | None = None) -> dict[str, list[Entry]]:
 
 
 def adopt(vault: Vault, entries: Sequence[Entry], cluster: str, volume: str) -> list[Entry]:
-    """The history of one name, in which every backup has a number now.
+    """Numbers the backups of one volume name that have no sequence number, and returns the whole history.
 
-    :param cluster: gets those that had none, as backups of ``volume``.
+    :param cluster: adopts those backups, as backups of ``volume``.
     """
     numbered = [entry for entry in entries if entry.sequence]
     first = numbered[-1].sequence + 1 if numbered else 1
@@ -107,7 +109,7 @@ def of_cluster(vault: Vault, entries: Iterable[Entry], cluster: str | None) -> l
 
 
 def by_cluster(entries: Iterable[Entry]) -> list[list[Entry]]:
-    """The backups of one name, apart for each cluster. Those without one go with the only cluster, if so."""
+    """Groups the backups of one name by cluster. If there is only one cluster, those without a cluster join it."""
     groups: dict[str, list[Entry]] = {}
     ordered = list(entries)
     for entry in ordered:
@@ -116,10 +118,10 @@ def by_cluster(entries: Iterable[Entry]) -> list[list[Entry]]:
 
 
 def choose(vault: Vault, entries: Sequence[Entry], fits: Callable[[str], bool], prefer: str = "") -> Entry | None:
-    """The newest backup by a run that fits.
+    """The newest backup whose run id satisfies ``fits``.
 
     :param prefer: the cluster whose backups are meant, if it has any under this name.
-    :raises Ambiguous: backups of several clusters fit, or only those of another one than ``prefer``.
+    :raises Ambiguous: backups of several clusters match, or only those of a cluster other than ``prefer``.
     """
     fitting = [entry for entry in entries if fits(entry.run)]
     if not fitting:
@@ -133,7 +135,7 @@ def choose(vault: Vault, entries: Sequence[Entry], fits: Callable[[str], bool], 
 
 
 def ambiguous(vault: Vault, entries: Iterable[Entry]) -> Ambiguous:
-    """The error for a name with backups of several clusters, which tells their ids."""
+    """The error for a name with backups of several clusters, which lists their ids."""
     newest = [found for _, found in read_many(vault, (group[-1].file for group in by_cluster(entries)))]
     sound = [backup for backup in newest if isinstance(backup, Backup)]
     told = ", ".join(f"{backup.cluster or 'unknown'} (last backup {backup.run})" for backup in sound)

@@ -11,7 +11,7 @@ from sheepdog_backup.vault import Damaged, Vault
 
 
 def files_of(vault: Vault, kind: str = BACKUPS) -> list[str]:
-    """The files that say what backups there are."""
+    """The record files of all backups."""
     return [f"{kind}/{hidden}/{run}" for hidden, runs in known(vault, kind=kind).items() for run in runs]
 
 
@@ -20,9 +20,9 @@ def newest(
 ) -> Iterator[tuple[Backup, int]]:
     """The newest backup of each volume of each cluster, and how many it has.
 
-    :param unread: gets those that are damaged.
-    :param fits: backups of other runs do not count.
-    :param cluster: only the backups of this one.
+    :param unread: receives the errors of damaged records.
+    :param fits: selects the runs whose backups count.
+    :param cluster: only the backups of this cluster.
     """
     counts = {
         series[-1].file: len(series)
@@ -39,8 +39,8 @@ def newest(
 def of_volume(vault: Vault, name: str, unread: list[Damaged], *, cluster: str | None = None) -> Iterator[Backup]:
     """All backups of one volume, the oldest first.
 
-    :param unread: gets those that are damaged.
-    :param cluster: only the backups of this one.
+    :param unread: receives the errors of damaged records.
+    :param cluster: only the backups of this cluster.
     """
     for entries in history(vault, name).values():
         for _, found in read_many(vault, (entry.file for entry in of_cluster(vault, entries, cluster))):
@@ -58,9 +58,9 @@ def find(
     cluster: str | None = None,
     prefer: str = "",
 ) -> Backup | None:
-    """The newest backup of the volume by a run that fits.
+    """The newest backup of the volume whose run id satisfies ``at``.
 
-    :param cluster: only a backup of this one.
+    :param cluster: only a backup of this cluster.
     :param prefer: the cluster whose backups are meant, if it has any of that name.
     :raises Damaged: it cannot be read.
     :raises Ambiguous: several clusters have one.

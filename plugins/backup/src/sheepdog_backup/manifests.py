@@ -1,4 +1,4 @@
-"""What a place knows of each backup: a small file that says what the volume is and names the lists of its pieces.
+"""The record of a backup: a small file that describes the volume and names the lists of its chunks.
 
 A volume is cut into blocks of at most 4 MiB, and its blocks into groups of ``GROUP``. The *list* of a group names the
 chunks of each block (``blocks``), and is a chunk itself. Groups that did not change share one list among all backups.
@@ -19,12 +19,12 @@ from sheepdog_backup.places import Missing
 from sheepdog_backup.vault import Damaged, Vault
 
 BACKUPS = "backups"
-UNFINISHED = "unfinished"  # as far as an interrupted run has come; of the same form
+UNFINISHED = "unfinished"  # the progress notes of interrupted runs, in the same format as records
 
 BLOCK_BYTES_MAX = 4 << 20
 GROUP = 1024
-AT_ONCE = 16  # records that are being read
-AHEAD = 1000  # that are in memory
+AT_ONCE = 16  # records that are read in parallel
+AHEAD = 1000  # records that are read ahead
 T = TypeVar("T")
 R = TypeVar("R")
 _RUN = "%Y%m%dT%H%M%S"
@@ -42,7 +42,7 @@ def new_run(now: float | None = None) -> str:
 def time_of(run: str) -> float:
     """When the run began, in seconds since 1970.
 
-    :raises ValueError: this is no id of a run.
+    :raises ValueError: this is not the id of a run.
     """
     when, _, rest = run.partition("-")
     if len(rest) != 6:
@@ -63,19 +63,19 @@ class Snapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A volume as it was.
+    """The record of one backup of a volume.
 
-    :param run: which has made it, and ``snapshot`` the one that has frozen the volume in this state: an earlier one if
+    :param run: the run that made the backup. ``snapshot`` is the run that took its snapshot, which is an earlier one if
         nothing was written since.
-    :param time: when the volume was frozen, in seconds since 1970.
-    :param used_bytes: in blocks that are no holes.
+    :param time: when the snapshot was taken, in seconds since 1970.
+    :param used_bytes: the bytes in blocks that are not holes.
     :param settings: texts that the cluster keeps for the volume, such as its labels.
-    :param groups: so many were looked at: all, unless it is unfinished.
+    :param groups: the number of groups that were processed: all, unless the backup is unfinished.
     :param lists: names of the lists, by the number of the group; none for a group of holes.
     :param cluster: id of the cluster, ``volume`` that of the volume and ``state`` that of the snapshot that was read.
         They are empty in backups of release 1.1.
     :param sequence: higher for a later backup under the same name; 0 in unfinished ones and those of release 1.1.
-    :param repairs: what ``repairs.repairs`` said when it was made.
+    :param repairs: the result of ``repairs.repairs`` when the backup was made.
     :param attributes: ``None`` if they were not saved.
     :param snapshots: the oldest first.
     :param encryption: whether the volume and its snapshots are encrypted, as the cluster recorded it, by state.
@@ -106,7 +106,7 @@ class Backup:
         return min(self.object_bytes, BLOCK_BYTES_MAX)
 
     def showing(self, snapshot: Snapshot) -> Backup:
-        """The same with the content of that snapshot."""
+        """A copy of the record with the content of that snapshot."""
         return replace(
             self, state=snapshot.state, size_bytes=snapshot.size_bytes, used_bytes=snapshot.used_bytes,
             groups=snapshot.groups, lists=snapshot.lists, snapshots=(),
@@ -117,7 +117,7 @@ class Backup:
         return {name for lists in (self.lists, *(one.lists for one in self.snapshots)) for name in lists.values()}
 
     def write(self, vault: Vault, kind: str = BACKUPS) -> None:
-        """It is in the place."""
+        """Writes the record to the repository."""
         vault.write_fields(
             file_name(vault, self.name, self.run, kind),
             {
@@ -145,8 +145,8 @@ class Backup:
 
     @classmethod
     def read(cls, vault: Vault, file: str) -> Backup:
-        """:raises Missing: there is none.
-        :raises Damaged: it is not what was written.
+        """:raises Missing: the record does not exist.
+        :raises Damaged: the record is corrupt.
         """
         fields = vault.read_fields(file)
         try:
@@ -179,7 +179,7 @@ class Backup:
 
     @classmethod
     def find(cls, vault: Vault, name: str, run: str, kind: str = BACKUPS) -> Backup | None:
-        """The one of that volume which that run has made."""
+        """The backup of that volume which that run has made, or ``None``."""
         try:
             return cls.read(vault, file_name(vault, name, run, kind))
         except Missing:
@@ -205,7 +205,7 @@ def _unpack_attributes(fields: Any) -> dict[bytes, bytes] | None:
 
 
 def read_many(vault: Vault, files: Iterable[str]) -> Iterator[tuple[str, Backup | Damaged]]:
-    """Each file with what is in it, in their order. One that was forgotten meanwhile is left out."""
+    """Each file with its record or its error, in order. A backup that was forgotten meanwhile is left out."""
 
     def read(file: str) -> Backup | Damaged | None:
         try:
@@ -235,7 +235,7 @@ def file_name(vault: Vault, name: str, run: str, kind: str = BACKUPS) -> str:
 def known(vault: Vault, volume: str | None = None, kind: str = BACKUPS) -> dict[str, list[str]]:
     """The ids of the runs that have made backups, sorted, for each volume as ``Vault.hidden`` names it.
 
-    :param volume: this one alone.
+    :param volume: only this volume.
     """
     found: dict[str, list[str]] = {}
     for file, _ in vault.place.names(kind if volume is None else f"{kind}/{vault.hidden(volume)}"):

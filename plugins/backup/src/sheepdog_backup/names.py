@@ -1,4 +1,4 @@
-"""Very many names of pieces in little memory."""
+"""A compact set of chunk names."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ from array import array
 from bisect import bisect_left
 
 BUCKETS = 256
-SMALL = 4096  # names in a bucket that are not worth a look
+SMALL = 4096  # a bucket with fewer names is not worth deduplicating
 GROWTH = 2
 
 
 class Names:
-    """A set of names: first all are added, then it is asked. It keeps their first 8 bytes, which no two pieces have in
-    common but by a chance of 1 in 2^64."""
+    """A set of chunk names, which is first filled and then queried.
+
+    It keeps only the first 8 bytes of each name, which two chunks share with a probability of 1 in 2^64.
+    """
 
     def __init__(self) -> None:
         self._buckets = [array("Q") for _ in range(BUCKETS)]
-        self._sizes = [SMALL] * BUCKETS  # at which names that came twice are looked for
+        self._sizes = [SMALL] * BUCKETS  # the size at which each bucket is deduplicated next
 
     def add(self, name: bytes) -> None:
-        """It is in the set."""
+        """Adds the name to the set."""
         bucket = self._buckets[name[0]]
         bucket.append(int.from_bytes(name[:8], "big"))
         if len(bucket) >= self._sizes[name[0]]:
@@ -27,7 +29,7 @@ class Names:
             self._sizes[name[0]] = max(SMALL, GROWTH * len(self._buckets[name[0]]))
 
     def settle(self) -> Names:
-        """The set itself. From now on threads may ask what is in it, and nothing is added."""
+        """Sorts the set and returns it. After that, any thread may query it, and no names may be added."""
         for number in range(BUCKETS):
             self._tidy(number)
         return self

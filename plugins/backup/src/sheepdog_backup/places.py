@@ -1,4 +1,4 @@
-"""Where backups are kept: files by name, each written once and as a whole, in a directory or an S3 bucket."""
+"""The storage of a backup repository: named files, each written atomically, in a directory or an S3 bucket."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
 SCHEME = "s3://"
-REQUEST_S = 300  # a piece of 4 MiB comes through a slow line, beside others
+REQUEST_S = 300  # enough for a chunk of 4 MiB on a slow link that other transfers share
 RETRIES = 8  # within a few seconds
 RETRY_S = 60
 LISTED_AT_ONCE = 1000
@@ -32,11 +32,11 @@ _REFUSED_CONDITION = re.compile(r"not ?implemented|\b501 ", re.IGNORECASE)
 
 
 class PlaceError(StoreError):
-    """The place cannot be used as it has to be."""
+    """An operation on the backup repository has failed."""
 
 
 class NoRepository(ConfigError):
-    """The location has no backups, and none are to be begun there."""
+    """The location has no backup repository, and the caller did not ask to create one."""
 
 
 class Missing(PlaceError):
@@ -52,7 +52,7 @@ class AlreadyThere(PlaceError):
 
 
 class Place:
-    """Files by name. Threads may use it at once."""
+    """The files of a backup repository, by name. It is thread-safe."""
 
     def __init__(self, store: ObjectStore, shown: str, directory: Path | None = None) -> None:
         """
@@ -64,12 +64,12 @@ class Place:
         self._directory = None if directory is None else Directory(directory)
 
     def read(self, name: str) -> bytes:
-        """:raises Missing: there is none."""
+        """:raises Missing: the file does not exist."""
         with self._errors(name):
             return bytes(obstore.get(self._store, name).bytes())
 
     def write(self, name: str, data: bytes) -> None:
-        """The file is there as a whole, and stays after a power cut; or it is as it was."""
+        """Writes the file atomically and durably."""
         with self._errors(name):
             if self._directory is None:
                 obstore.put(self._store, name, data, use_multipart=False)
@@ -79,8 +79,8 @@ class Place:
     def create(self, name: str, data: bytes) -> bool:
         """As ``write``; False if there is such a file, which stays as it is.
 
-        Some S3 servers ignore that condition and others refuse it. There the file is looked for before and read
-        afterwards, so of two programs that write at the same moment both may get True.
+        Some S3 servers ignore a conditional write and others refuse it. On those, this method checks for the file first
+        and reads it back afterwards, so two programs that write at the same moment may both get True.
         """
         try:
             with self._errors(name):
@@ -126,7 +126,7 @@ class Place:
                 yield from ((file["path"], file["size"]) for file in some)
 
     def delete(self, names: Iterable[str]) -> None:
-        """None of the files is there, also after a power cut."""
+        """Deletes the files durably."""
         rest = iter(names)
         while batch := list(islice(rest, DELETED_AT_ONCE)):
             self._delete(batch)
@@ -145,7 +145,7 @@ class Place:
                 self._directory.removed(names)
 
     def clean(self) -> None:
-        """What interrupted writers left is gone. No other program writes meanwhile."""
+        """Removes the files that interrupted writers left. No other program may be writing."""
         if self._directory is not None:
             self._directory.clean()
 
@@ -167,18 +167,18 @@ class Place:
 
 
 def _reason(error: Exception) -> str:
-    """What the server says, or else the library, without the dump of its structures that follows."""
+    """The message of the server, or else that of the library without its debug dump."""
     text = str(error).partition("\n\nDebug source:")[0]
     said = re.search(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", text, re.DOTALL)
     return f"{unescape(said[2])} ({said[1]})" if said else " ".join(text.split())[:400]
 
 
 def open_place(text: str, *, endpoint: str | None = None, create: bool = False) -> Place:
-    """The directory, or what is below ``s3://BUCKET/PREFIX``. No server is asked yet.
+    """Opens a directory or ``s3://BUCKET/PREFIX``, without contacting a server yet.
 
-    :param endpoint: URL of the S3 server; ``None``: as the environment and the files of other S3 tools say.
-    :param create: make the directory if there is none, for its owner alone.
-    :raises ConfigError: there can be no such place, or no keys are to be had for it.
+    :param endpoint: the URL of the S3 server; ``None`` takes it from the environment or the AWS files.
+    :param create: create the directory if it does not exist, accessible only to its owner.
+    :raises ConfigError: the location is invalid, or there are no credentials for it.
     """
     kind, colon, _ = text.partition("://")
     if not colon:

@@ -1,4 +1,4 @@
-"""The record of repairs: after pieces were removed from a place, no earlier backup is a base for the next one."""
+"""The record of repairs. After damaged chunks were removed, no earlier backup may be the base of the next one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REPAIRS = "repairs"
 
 
 def note_repair(vault: Vault, lost_lists: Iterable[bytes] = ()) -> None:
-    """The next run reads every volume in full.
+    """Records a repair, which makes the next run read every volume in full.
 
     :param lost_lists: lists that are known to be gone, which therefore do not keep space from being freed.
     """
@@ -20,13 +20,13 @@ def note_repair(vault: Vault, lost_lists: Iterable[bytes] = ()) -> None:
 
 
 def repairs(vault: Vault) -> str:
-    """A text that is another one after each repair; empty before the first."""
+    """A fingerprint that changes with each repair; empty before the first."""
     files = sorted(file for file, _ in vault.place.names(REPAIRS))
     return hashlib.sha256(" ".join(files).encode()).hexdigest()[:16] if files else ""
 
 
 def lost_lists(vault: Vault) -> set[bytes]:
-    """The lists that repairs have given up."""
+    """The lists that repairs have recorded as lost."""
     found: set[bytes] = set()
     for file, _ in vault.place.names(REPAIRS):
         try:

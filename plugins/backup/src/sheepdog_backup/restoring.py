@@ -1,4 +1,4 @@
-"""Makes volumes from backups. What was a hole stays one; an interrupted restoration goes on where it was."""
+"""Creates volumes from backups. Holes stay holes, and an interrupted restore resumes where it stopped."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from sheepdog_backup.places import PlaceError
 from sheepdog_backup.ranges import Range, joined
 from sheepdog_backup.vault import Damaged, Vault
 
-TRANSFERS = 8  # at once
-AHEAD = 4  # objects for each of them that are waiting for their turn
+TRANSFERS = 8  # in parallel
+AHEAD = 4  # objects that are queued for each transfer
 
 Progress = Callable[[int, int], None]
 
 
 class Lost(PlaceError):
-    """Something of the backup is damaged."""
+    """A part of the backup is damaged."""
 
     def __init__(self, backup: Backup, lost: Range, reason: str) -> None:
         super().__init__(f"bytes {lost.begin} to {lost.end - 1} of {backup.name} are lost: {reason}")
 
 
 def not_later(moment: float) -> Callable[[str], bool]:
-    """Fits runs that began by then."""
+    """A filter for the runs that began at or before that time."""
     return lambda run: time_of(run) <= moment
 
 
 class Restoration:
-    """Makes one volume."""
+    """Restores one volume."""
 
     def __init__(
         self,
@@ -57,12 +57,12 @@ class Restoration:
         self._done = self._total = 0
 
     def run(self, backup: Backup, name: str, *, snapshots: bool = False) -> Sequence[Range]:
-        """The volume exists under that name with the content of the backup. Returns what is zeros because of damage.
+        """Restores the backup under that name. Returns the ranges that are zeros because of damage.
 
-        :param snapshots: with those that the backup has.
-        :raises Lost: something is damaged, and zeros are not wanted. The volume is not complete.
-        :raises VdiExists: another one has the name.
-        :raises PlaceError: of the place; the volume is not complete.
+        :param snapshots: also restore the snapshots in the backup.
+        :raises Lost: the backup is damaged and ``damaged_as_zeros`` is off. The volume is incomplete.
+        :raises VdiExists: another volume has the name.
+        :raises PlaceError: the repository has failed. The volume is incomplete.
         """
         tags = [snapshot.tag for snapshot in backup.snapshots] if snapshots else []
         if tags and self._damaged_as_zeros:
@@ -91,15 +91,15 @@ class Restoration:
         return joined(self._lost)
 
     def _fill(self, made: Made, backup: Backup, before: Backup | None) -> None:
-        """The volume, which has the content of ``before``, gets that of ``backup``."""
+        """Changes the content of the volume from that of ``before`` to that of ``backup``."""
         present = made.present
         with ThreadPoolExecutor(self._transfers, "transfer") as pool:
             waiting: set[Future[None]] = set()
             try:
                 for index, blocks in self._objects(backup, before):
                     if index >= len(present):
-                        continue  # release 1.1 kept blocks behind the end of a volume that a rollback made smaller
-                    # An object of several blocks may be there with zeros for a damaged one, which has to be told.
+                        continue  # release 1.1 kept blocks beyond the end of a volume that a rollback made smaller
+                    # A restored object of several blocks may have zeros for a damaged one, which must be reported.
                     if present[index] and len(blocks) == 1:
                         self._advance(backup)
                         continue
@@ -164,6 +164,6 @@ class Restoration:
 
 
 def _raise(ended: Iterable[Future[None]]) -> None:
-    """:raises Exception: what one of them ended with."""
+    """:raises Exception: the error of the first of these futures that has failed."""
     for future in ended:
         future.result()

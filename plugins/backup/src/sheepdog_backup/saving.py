@@ -1,8 +1,8 @@
-"""Saves volumes: freezes them, compares each with what was saved last, and stores what differs.
+"""Backs up volumes: snapshots them, compares each with its last backup, and stores the differences.
 
 The snapshot that was saved last stays in the cluster. A backup records the ids of its cluster and of that snapshot, and
-is a base for the next one only while exactly that snapshot exists. An interrupted run leaves a snapshot, too, and a
-note how far it had come; what it had stored by then counts like an earlier backup.
+is a base for the next one only while exactly that snapshot exists. An interrupted run also leaves a snapshot, and a
+note of its progress. The next run uses what it had stored like an earlier backup.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from sheepdog_backup.visits import Visit, living, wait_for_freeing
 logger = logging.getLogger(__name__)
 
 TAG = "backup"
-TRANSFERS = 8  # at once
+TRANSFERS = 8  # in parallel
 VOLUMES = 8
-NOTE_S = 30.0  # of work that an interrupted run may lose
-ATTRIBUTE_BYTES_MAX = 32 << 20  # of one volume: its record has them, and must not grow past what can be read
+NOTE_S = 30.0  # between progress notes: the work that an interrupted run may lose
+ATTRIBUTE_BYTES_MAX = 32 << 20  # for one volume: they are part of its record, which has a size limit
 
 
 @dataclass
@@ -42,19 +42,19 @@ class Saved:
 
     run: str
     volumes: list[str] = field(default_factory=list)
-    left: dict[str, str] = field(default_factory=dict)  # volumes that another run is saving -> whose
-    failed: dict[str, str] = field(default_factory=dict)  # why
+    left: dict[str, str] = field(default_factory=dict)  # volume that another run is saving -> its user and host
+    failed: dict[str, str] = field(default_factory=dict)  # volume -> reason
     read_bytes: int = 0
     sent_bytes: int = 0
-    time: float = 0.0  # when the volumes were frozen
+    time: float = 0.0  # when the snapshots were taken
     damaged: list[str] = field(default_factory=list)  # records of earlier backups that the run could not read
 
 
 class Details(NamedTuple):
-    """What else is saved of a volume.
+    """What is saved with a volume besides its data.
 
     :param identity: its id in the cluster.
-    :param snapshots: that are saved with it, the oldest first; each has a tag that no other has.
+    :param snapshots: those to save with it, the oldest first. Their tags are unique.
     """
 
     identity: str = ""
@@ -64,7 +64,7 @@ class Details(NamedTuple):
 
 class _Plan(NamedTuple):
     """
-    :param last: the volume's last backup, if new ones may share its pieces.
+    :param last: the volume's last backup, if new ones may share its chunks.
     :param saved: the same, if its snapshot is still there.
     :param bases: the best first. Their snapshots are not needed after the next backup.
     """
@@ -76,12 +76,12 @@ class _Plan(NamedTuple):
 
 
 def tag_of(vault: Vault, run: str = "") -> str:
-    """Of the snapshots that runs to this place make."""
+    """The tag of the snapshots that this run takes for this repository; without a run, the prefix of all such tags."""
     return f"{TAG}.{vault.identity}.{run}"
 
 
 class Saving:
-    """One run."""
+    """One backup run."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Saving:
         progress: Progress = lambda done, total: None,
         transfers: int = TRANSFERS,
     ) -> None:
-        """:param read_all: also what has not changed, which stores again what is missing in the place."""
+        """:param read_all: also read unchanged data, and store again any chunks that the repository lacks."""
         self._vault = vault
         self._source = source
         self._read_all = read_all
@@ -111,12 +111,12 @@ class Saving:
         settings: Mapping[str, Mapping[str, str]],
         details: Mapping[str, Details] | None = None,
     ) -> Saved:
-        """The volumes are saved as they are now; ``Saved`` tells which are not.
+        """Backs up the current state of the volumes. The result lists those that were not saved.
 
-        :param states: of the cluster: at least all snapshots of these volumes.
+        :param states: the cluster's states, including at least all snapshots of these volumes.
         :param settings: texts that go with each volume.
-        :raises PlaceError: of the place; what was saved before stays saved, and another run goes on from there.
-        :raises RequestError: the volumes cannot be frozen.
+        :raises PlaceError: the repository has failed. Finished backups remain, and the next run resumes the others.
+        :raises RequestError: the snapshots cannot be taken.
         :raises TransportError: the cluster does not answer.
         """
         own = [state for state in states if state.tag.startswith(tag_of(self._vault))]
@@ -150,11 +150,11 @@ class Saving:
         states = {state.name: state for state in frozen}
 
         def save(name: str) -> None:
-            """What is wrong with one volume does not keep the others."""
+            """Saves one volume. An error that concerns only this volume does not stop the others."""
             try:
                 self._save(visit, name, plans[name], states.get(name))
             except CancelledError:
-                pass  # something else has gone wrong, and that is what is told
+                pass  # another error has stopped the run, and that one is reported
             except PlaceError:
                 self._storing.stopped = True
                 raise
@@ -163,7 +163,7 @@ class Saving:
 
         list(volumes.map(save, [name for name in wanted if name not in refused]))
 
-    # ---- what there is
+    # ---- earlier backups and snapshots
 
     def _is_base(self, backup: Backup) -> bool:
         """Whether a new backup may take over its lists unread. One of release 1.1 does not name its snapshot's id."""
@@ -187,7 +187,7 @@ class Saving:
         return found
 
     def _plan(self, name: str, before: Sequence[State], entries: Sequence[Entry], notes: Mapping[str, Backup]) -> _Plan:
-        """Snapshots of earlier runs that are of no use are removed."""
+        """Chooses the bases of the volume's backup, and removes the snapshots of earlier runs that are of no use."""
         entries = adopt(self._vault, entries, self._cluster, self._details[name].identity)
         last = self._last(of_cluster(self._vault, entries, self._cluster))
         saved = next((Base(state, last) for state in before if last and state_id(state) == last.state), None)
@@ -216,7 +216,7 @@ class Saving:
         return last if last is not None and self._is_base(last) else None
 
     def _who(self, run: str) -> str | None:
-        """Who is at work on a run."""
+        """The user and host of a run, or ``None`` if the run is not alive."""
         with self._lock:  # it takes a while, and many volumes ask for one run
             if run not in self._living:
                 mark = living(self._vault, run)
@@ -270,10 +270,10 @@ class Saving:
         )  # fmt: skip
 
     def _fill(self, begun: Backup, state: State, bases: Sequence[Base], visit: Visit | None = None) -> Backup:
-        """The record with all lists; what they name is in the place. With ``visit``, its progress is noted there."""
+        """Stores the state and returns its record with all lists. With ``visit``, it also writes progress notes."""
         lists: dict[int, bytes] = {}
         noted, groups = time.monotonic(), 0
-        # A note replaces that of an earlier run, so it must have come as far.
+        # A note replaces that of an earlier run, so it must cover at least as many groups.
         earlier = max((base.backup.groups for base in bases if base.backup.sequence == 0), default=0)
         for group, name in self._storing.groups(state, bases):
             groups = group + 1
@@ -286,7 +286,7 @@ class Saving:
         return replace(begun, groups=groups, lists=lists)
 
     def _snapshots(self, states: Sequence[State], newest: Base, last: Backup | None) -> list[Snapshot]:
-        """The snapshots are in the place. Each is compared with the one after it, unless the last backup has it."""
+        """Stores the snapshots. Each is compared with the one after it, unless the last backup has it already."""
         stored = {snapshot.state: snapshot for snapshot in last.snapshots} if last else {}
         found = []
         after = newest
@@ -311,7 +311,7 @@ class Saving:
         return found[::-1]
 
     def _keep(self, visit: Visit, backup: Backup) -> None:
-        """The backup counts."""
+        """Publishes the backup by writing its index file and its record."""
         if self._storing.stopped:
             raise CancelledError
         entry = entry_of(self._vault, backup)
@@ -324,9 +324,9 @@ class Saving:
 
     @contextmanager
     def _publishing(self, visit: Visit, files: Sequence[str]) -> Iterator[None]:
-        """The block writes these files, whose lists later runs take over unread.
+        """Guards a block that writes these files, whose lists later runs reuse without reading them.
 
-        A run that has lost its right to the pieces leaves none of them.
+        If the run was declared dead, its chunks may have been freed, so the files are deleted again.
         """
         self._vault.place.sync()
         visit.check()

@@ -1,6 +1,6 @@
-"""Stores the blocks of one frozen state, and reads only those in which it differs from a state that is stored.
+"""Stores the blocks of one snapshot, and reads only those in which it differs from a snapshot that is stored.
 
-An object with the same owner in two states has the same content. Of any other object, a thin cluster can tell which
+An object with the same owner in two states has the same content. For any other object, a thin cluster can report which
 ranges have changed. Only these are read, and they are stored as a patch to the earlier block (``blocks``).
 """
 
@@ -34,7 +34,7 @@ ZEROS = bytes(BLOCK_BYTES_MAX)
 OWNER_BYTES = 4
 
 Progress = Callable[[int, int], None]
-"""Bytes of the volumes that are done with, and all of them."""
+"""Receives the bytes processed so far, and the total."""
 
 
 class Base(NamedTuple):
@@ -61,7 +61,7 @@ class _ChangedBlock(NamedTuple):
 
 
 class Storing:
-    """Of one run. Threads may store different states at once."""
+    """Stores the blocks of one run. Threads may store different states at once."""
 
     def __init__(self, vault: Vault, source: Source, progress: Progress, transfers: int, *, read_all: bool) -> None:
         """:param read_all: objects are read and stored as a whole, whatever the source says of their changes."""
@@ -78,11 +78,11 @@ class Storing:
         self.total = self.read_bytes = self.sent_bytes = 0
 
     def close(self) -> None:
-        """No thread is left."""
+        """Stops the transfer threads."""
         self._blocks.shutdown(cancel_futures=True)
 
     def groups(self, state: State, bases: Sequence[Base]) -> Iterator[tuple[int, bytes | None]]:
-        """The number and the list of each group in turn, ``None`` for holes only. What a list names is in the place.
+        """Stores each group and yields its number and the name of its list, or ``None`` if it has only holes.
 
         :param bases: the best first.
         :raises TagNotFound: the snapshot was deleted meanwhile; the lists are worthless.
@@ -116,7 +116,7 @@ class Storing:
             return None
         known, old, damaged = b"", [], False
         if before is not None:
-            # The two states may differ in size, and then the longer map has to be empty behind the shorter one.
+            # The two states may differ in size, and then the longer map has to be empty beyond the shorter one.
             length = max(len(owners), len(before.owners))
             known = before.owners.ljust(length, b"\0")
             if known == owners.ljust(length, b"\0"):
@@ -219,7 +219,7 @@ class Storing:
         return name
 
     def advance(self, amount: int) -> None:
-        """So many more bytes are done with."""
+        """Adds this many bytes to the progress."""
         with self._lock:
             self._done += amount
             self._progress(self._done, self.total)
@@ -231,7 +231,7 @@ def is_hole(block: bytes | bytearray | memoryview) -> bool:
 
 
 def _count(owners: bytes) -> int:
-    """So many objects have data."""
+    """The number of objects that have data."""
     numbers = _numbers(owners)
     return len(numbers) - numbers.count(0)
 

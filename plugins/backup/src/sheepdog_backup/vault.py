@@ -1,8 +1,8 @@
-"""What a place holds, as it is written there: named by content, compressed, sealed (docs/reference/backup-format.md).
+"""The files of a repository: named by content, compressed and encrypted (docs/reference/backup-format.md).
 
-All files but ``config`` and those of ``keys/`` are sealed alike: compressed, and encrypted with a key of their own, by
-which whatever was damaged or exchanged is noticed. The secret behind these keys lies open in ``config`` where nobody
-gave a passphrase, and else is wrapped in ``keys/``, once for each passphrase.
+All files except ``config`` and those in ``keys/`` are *sealed*: compressed, and encrypted with a key of their own,
+which also detects a damaged or swapped file. These keys derive from one secret. Without a passphrase the secret is in
+``config`` in plain text. Otherwise it is wrapped in ``keys/``, once for each passphrase.
 """
 
 from __future__ import annotations
@@ -33,30 +33,30 @@ PIECES = "pieces"
 
 SECRET_BYTES = 32
 SALT_BYTES = 32
-NAME_BYTES = 32  # of the name of a piece
+NAME_BYTES = 32  # of the name of a chunk
 HOLE = bytes(NAME_BYTES)  # stands for zeros
 NONCE = bytes(12)  # each key encrypts one file
 LEVEL = 3  # of zstd
-PLAIN_BYTES_MAX = 64 << 20  # of one file: no damaged or hostile one fills the memory
+PLAIN_BYTES_MAX = 64 << 20  # for one file, so that a damaged or hostile one cannot exhaust the memory
 # The second choice of RFC 9106, as for encrypted volumes.
 ARGON2 = {"iterations": 3, "memory_cost": 64 << 10, "lanes": 4}
 ARGON2_MAX = {"iterations": 1000, "memory_cost": 1 << 20, "lanes": 64}
 
 
 class Damaged(PlaceError):
-    """A file is missing, or is not what was written."""
+    """A file is missing or corrupt."""
 
 
 class Locked(ConfigError):
-    """The place has a passphrase, and none that fits was given."""
+    """The repository is encrypted, and the passphrase is missing or wrong."""
 
 
 class Vault:
-    """An open place."""
+    """An open backup repository, with its keys."""
 
     def __init__(self, place: Place, identity: str, secret: bytes) -> None:
         """
-        :param identity: of the place: no other has it.
+        :param identity: the unique id of the repository.
         :param secret: from which all keys are derived.
         """
         self.place = place
@@ -67,13 +67,13 @@ class Vault:
     # ---- files
 
     def seal(self, name: str, data: bytes | bytearray | memoryview) -> bytes:
-        """What is written under that name."""
+        """Compresses and encrypts the data for the file of that name."""
         salt = secrets.token_bytes(SALT_BYTES)
         packed = zstandard.ZstdCompressor(level=LEVEL).compress(data)
         return salt + AESGCM(self._key(salt)).encrypt(NONCE, packed, name.encode())
 
     def unseal(self, name: str, sealed: bytes) -> bytes:
-        """:raises Damaged: it is not what was written under that name."""
+        """:raises Damaged: the data is corrupt, or was sealed for another name."""
         try:
             packed = AESGCM(self._key(sealed[:SALT_BYTES])).decrypt(NONCE, sealed[SALT_BYTES:], name.encode())
             if not 0 <= zstandard.frame_content_size(packed) <= PLAIN_BYTES_MAX:
@@ -86,17 +86,17 @@ class Vault:
         return hashlib.blake2b(salt, key=self._seals, digest_size=32).digest()
 
     def write(self, name: str, data: bytes) -> None:
-        """The file has that content."""
+        """Seals the data and writes it to the file."""
         self.place.write(name, self.seal(name, data))
 
     def read(self, name: str) -> bytes:
-        """:raises Missing: there is none.
-        :raises Damaged: it is not what was written.
+        """:raises Missing: the file does not exist.
+        :raises Damaged: the file is corrupt.
         """
         return self.unseal(name, self.place.read(name))
 
     def write_fields(self, name: str, fields: dict[str, Any]) -> None:  # Any: what JSON carries, as in what follows
-        """The file says that, as JSON."""
+        """Writes the fields to the file as JSON."""
         self.write(name, json.dumps(fields, sort_keys=True).encode())
 
     def read_fields(self, name: str) -> dict[str, Any]:
@@ -106,16 +106,16 @@ class Vault:
             raise Damaged(f"{name} is damaged")
         return fields
 
-    # ---- pieces
+    # ---- chunks
 
     def digest(self, data: bytes | bytearray | memoryview) -> bytes:
-        """The name of the piece with that content, which only who has the secret can tell."""
+        """The name of the chunk with that content: a keyed hash, which cannot be computed without the secret."""
         return hashlib.blake2b(data, key=self._names, digest_size=NAME_BYTES).digest()
 
     def store(self, data: bytes | bytearray | memoryview, *, again: bool = False) -> tuple[bytes, int]:
-        """The name of a piece with that content, which is there now, and the bytes that were sent for it.
+        """Stores a chunk unless it exists. Returns its name and the number of bytes sent.
 
-        :param again: also if there is a file of that name, which may be damaged.
+        :param again: store it even if its file exists, which may be damaged.
         """
         digest = self.digest(data)
         name = piece_name(digest)
@@ -126,9 +126,9 @@ class Vault:
         return digest, len(sealed)
 
     def load(self, digest: bytes) -> bytes:
-        """The content of a piece.
+        """The content of a chunk.
 
-        :raises Damaged: it is missing, or not what was written.
+        :raises Damaged: the chunk is missing or corrupt.
         """
         name = piece_name(digest)
         try:
@@ -140,12 +140,12 @@ class Vault:
         return data
 
     def hidden(self, name: str) -> str:
-        """Stands for the name of a volume in names of files."""
+        """The hash that represents a volume's name in file names."""
         return self.digest(name.encode("utf-8", "surrogateescape")).hex()[:32]
 
 
 def piece_name(digest: bytes) -> str:
-    """The file of a piece."""
+    """The file of a chunk."""
     text = digest.hex()
     return f"{PIECES}/{text[:2]}/{text}"
 
@@ -160,11 +160,11 @@ Ask = Callable[[], bytes]
 
 
 def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
-    """The place, opened.
+    """Opens the repository.
 
     :param ask: gives the passphrase; ``None`` if the operator named none.
-    :param create: a place that is empty becomes one for backups, encrypted if there is ``ask``.
-    :raises ConfigError: it is no place for backups, or of another release.
+    :param create: create a repository if the location is empty, encrypted if ``ask`` is given.
+    :raises ConfigError: the location is not a backup repository, or has an unknown format version.
     :raises Locked: the passphrase is missing or wrong.
     """
     try:
@@ -194,9 +194,9 @@ def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
 
 
 def current_config(vault: Vault) -> dict[str, Any]:
-    """The file ``config``, read anew.
+    """Reads the file ``config`` again.
 
-    :raises PlaceError: the place is not the one that was opened, as when its file system was unmounted.
+    :raises PlaceError: it is no longer the repository that was opened, as when its file system was unmounted.
     """
     try:
         config = _fields(vault.place.read(CONFIG))
@@ -208,16 +208,16 @@ def current_config(vault: Vault) -> dict[str, Any]:
 
 
 def require_version(vault: Vault, version: int) -> None:
-    """Releases that do not know that format refuse the place from now on."""
+    """Raises the format version if necessary, so that releases that do not know it refuse the repository."""
     config = current_config(vault)
     if config["version"] < version:
         vault.place.write(CONFIG, json.dumps(config | {"version": version}).encode())
 
 
 def change_passphrase(place: Place, ask: Ask, new: Ask) -> None:
-    """The place opens with the new passphrase, and not with the one that it had.
+    """Replaces the passphrase of the repository.
 
-    :raises Locked: that is wrong.
+    :raises Locked: the old passphrase is wrong.
     """
     vault = open_vault(place, ask)
     old, secret = _unlock(place, vault.identity, ask())
@@ -246,7 +246,7 @@ def _create(place: Place, ask: Ask | None) -> Vault:
 
 
 def _lock(place: Place, identity: str, secret: bytes, passphrase: bytes) -> str:
-    """The name of the new file that gives the secret for the passphrase."""
+    """Writes a key file that wraps the secret with the passphrase, and returns its name."""
     salt, nonce = secrets.token_bytes(SALT_BYTES), secrets.token_bytes(12)
     wrapped = AESGCM(_stretched(passphrase, salt, ARGON2)).encrypt(nonce, secret, identity.encode())
     fields = {"kdf": "argon2id", **ARGON2, "salt": _text(salt), "nonce": _text(nonce), "secret": _text(wrapped)}
@@ -256,7 +256,7 @@ def _lock(place: Place, identity: str, secret: bytes, passphrase: bytes) -> str:
 
 
 def _unlock(place: Place, identity: str, passphrase: bytes) -> tuple[str, bytes]:
-    """The file that the passphrase fits, and the secret."""
+    """The key file that the passphrase opens, and the secret."""
     damaged = []
     for name, _ in sorted(place.names(KEYS)):
         fields = _fields(place.read(name)) or {}
@@ -294,7 +294,7 @@ def _text(data: bytes) -> str:
 
 
 def _octets(text: Any) -> bytes:  # Any: what JSON carries
-    """:raises ConfigError: it is no base64."""
+    """:raises ConfigError: the text is not base64."""
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, TypeError, ValueError):

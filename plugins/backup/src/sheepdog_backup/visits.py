@@ -1,11 +1,11 @@
-"""Which programs are at work in a place, so that they do not harm each other.
+"""Tracks which programs are using a repository, so that they do not interfere with each other.
 
-Each has a file in ``runs/`` that it writes anew every few seconds. A file that stays as it is for longer belongs to a
-program that has died. Clocks are not compared.
+Each program has a file in ``runs/`` that it rewrites every few seconds as a heartbeat. A file that stays unchanged for
+longer belongs to a program that has died. Clocks are not compared.
 
-Runs of backups go side by side. A program that removes pieces is alone: it announces that first and then looks for
-others, as every run does, so that of two that start at once each sees the other. A run that was taken for dead, because
-its host slept, finds that out before its backups count: pieces that it relies on may be gone.
+Backup runs may be concurrent, but a program that removes chunks needs exclusive access. Like every run, it first writes
+its own file and then looks for others, so two programs that start at once see each other. A run that was declared dead
+because its host was suspended detects that before it publishes its backups, since chunks that it relies on may be gone.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from sheepdog_backup.repairs import note_repair
 from sheepdog_backup.vault import Damaged, Vault, current_config
 
 RUNS = "runs"
-ENDED = ".ended"  # behind the name of a run that was taken for dead
+ENDED = ".ended"  # the suffix of the file that marks a run as declared dead
 BEAT_S = 10.0
-DEAD_S = 45.0  # without a beat
+DEAD_S = 45.0  # without a heartbeat
 LOOK_S = 1.0
 
 
 class Mark(NamedTuple):
-    """What the file says."""
+    """The content of a program's heartbeat file."""
 
     who: str
     machine: str
@@ -41,11 +41,11 @@ class Mark(NamedTuple):
 
 
 class TakenForDead(PlaceError):
-    """Others have gone on as if this run had died."""
+    """Another program has declared this run dead."""
 
 
 class Busy(PlaceError):
-    """Another program is at work in the place."""
+    """Another program is using the repository."""
 
     def __init__(self, who: str) -> None:
         super().__init__(f"{who} is using the repository")
@@ -53,7 +53,7 @@ class Busy(PlaceError):
 
 
 class Visit:
-    """This process is at work in the place, inside the block."""
+    """A context manager that registers this process as a user of the repository, and sends its heartbeats."""
 
     def __init__(self, vault: Vault, run: str, *, freeing: bool = False) -> None:
         self._vault = vault
@@ -73,10 +73,10 @@ class Visit:
         try:
             self._vault.place.delete([_file(self._run), _file(self._run) + ENDED])
         except PlaceError:
-            pass  # it is taken for dead in a while
+            pass  # others will declare this run dead after the timeout
 
     def check(self) -> None:
-        """:raises PlaceError: what was found in the place before this moment may be gone."""
+        """:raises PlaceError: files that this run has found in the repository may be gone."""
         current_config(self._vault)
         if self._vault.place.has(_file(self._run) + ENDED):
             raise TakenForDead(
@@ -84,9 +84,9 @@ class Visit:
             )
 
     def remove(self, files: Sequence[str]) -> None:
-        """The files are gone. For a program that is alone in the place.
+        """Deletes the files. The caller must have exclusive access to the repository.
 
-        :raises TakenForDead: it is not alone any more.
+        :raises TakenForDead: it has lost the exclusive access.
         """
         for start in range(0, len(files), DELETED_AT_ONCE):
             self.check()
@@ -94,7 +94,7 @@ class Visit:
             try:
                 self.check()
             except TakenForDead as error:
-                note_repair(self._vault)  # a run may have counted on these files meanwhile
+                note_repair(self._vault)  # a run may have relied on these files meanwhile
                 raise TakenForDead(f"{error}, and then check the newest backups with 'dog backup check'") from None
 
     def _write(self) -> None:
@@ -106,11 +106,11 @@ class Visit:
             try:
                 self._write()
             except PlaceError:
-                pass  # the run itself meets whatever is wrong
+                pass  # the run's own requests will report the error
 
 
 def living(vault: Vault, run: str) -> Mark | None:
-    """Who is at work on that run; ``None`` if nobody is. It may take ``DEAD_S`` to tell."""
+    """The heartbeat of that run, or ``None`` if the run is not alive. May take ``DEAD_S`` to decide."""
     first = _read(vault, run)
     if first is None:
         return None
@@ -127,16 +127,16 @@ def living(vault: Vault, run: str) -> Mark | None:
 
 
 def others(vault: Vault, own: str) -> list[str]:
-    """Runs that have a file, be they dead or alive."""
+    """The other runs that have a heartbeat file, whether dead or alive."""
     runs = (file.rpartition("/")[2] for file, _ in vault.place.names(RUNS))
     return [run for run in runs if run != own and is_run(run)]
 
 
 @contextmanager
 def alone(vault: Vault) -> Iterator[Visit]:
-    """No other program is at work in the place, and runs wait, inside the block.
+    """Gives the block exclusive access to the repository. Runs that start meanwhile wait.
 
-    :raises Busy: one is.
+    :raises Busy: another program is using the repository.
     """
     own = new_run()
     with Visit(vault, own, freeing=True) as visit:
@@ -148,7 +148,7 @@ def alone(vault: Vault) -> Iterator[Visit]:
 
 
 def wait_for_freeing(vault: Vault, own: str) -> None:
-    """No program removes pieces: those that are there now stay."""
+    """Waits until no program is removing chunks, so that the existing ones can be relied on."""
     for run in others(vault, own):
         while (mark := _read(vault, run)) is not None and mark.freeing:
             if living(vault, run) is None:
@@ -161,7 +161,7 @@ def _read(vault: Vault, run: str) -> Mark | None:
     except Missing:
         return None
     except (Damaged, TypeError):
-        return Mark("somebody", "", 0, -1, True)  # of another release, perhaps: whether it lives is seen all the same
+        return Mark("somebody", "", 0, -1, True)  # perhaps from another release; its liveness can still be checked
 
 
 def _file(run: str) -> str:
@@ -169,7 +169,7 @@ def _file(run: str) -> str:
 
 
 def _has_died(mark: Mark) -> bool:
-    """It can be told at once, because it was on this host."""
+    """Whether the process ran on this host and has ended, which can be checked without waiting."""
     if not mark.machine or mark.machine != _machine():
         return False
     try:
@@ -177,12 +177,12 @@ def _has_died(mark: Mark) -> bool:
     except ProcessLookupError:
         return True
     except OSError:
-        pass  # somebody else's process
+        pass  # another user's process
     return False
 
 
 def _machine() -> str:
-    """Where numbers of processes mean the same; empty if that cannot be told."""
+    """Identifies this boot and pid namespace, within which pids are comparable; empty if unknown."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()} {os.readlink('/proc/self/ns/pid')}"

@@ -1,4 +1,4 @@
-"""``dog backup``: the commands of this package. The engine beside them does not depend on them."""
+"""The commands of ``dog backup``. The engine does not depend on them."""
 
 from typer import Typer
 

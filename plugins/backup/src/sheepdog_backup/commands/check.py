@@ -1,4 +1,4 @@
-"""``dog backup check``: whether everything that backups need is there, and what damage costs."""
+"""``dog backup check``: verifies the backups, and reports the data that any damage affects."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def _print(found: Findings, *, read: bool, removed: bool) -> None:
 
 
 def _alike(found: Findings) -> list[list[Cost]]:
-    """Backups of one volume that have lost the same, together and in order."""
+    """Groups the backups of each volume that have lost the same ranges, in order."""
     groups: dict[tuple[str, tuple[object, ...]], list[Cost]] = {}
     for cost in sorted(found.costs, key=lambda cost: (cost.name, cost.run)):
         groups.setdefault((cost.name, tuple(cost.ranges)), []).append(cost)

@@ -15,7 +15,7 @@ from sheepdog_cli.api import Progress, Session
 
 @dataclass
 class Comparison:
-    """Names of volumes by what was found.
+    """The names of the volumes, by the result of the comparison.
 
     :param gone: the cluster does not have that volume any more.
     :param failed: the backup could not be compared, and why.
@@ -34,7 +34,8 @@ def against_cluster(session: Session, vault: Vault) -> Comparison:
     """
     with closing(VolumeStates(session.address, connect=session.connect)) as states:
         states.reach()
-        backups = [backup for backup, _ in newest(vault, [], cluster=states.identity())]  # the check tells the damaged
+        # The check reports damaged records.
+        backups = [backup for backup, _ in newest(vault, [], cluster=states.identity())]
         progress = Progress(sum(backup.used_bytes for backup in backups))
         with states.job(f"comparison with the backups in {vault.place.shown}", total=progress.total) as job:
 

@@ -1,4 +1,4 @@
-"""``dog backup forget``: keeps some backups of each period, and frees what no other needs."""
+"""``dog backup forget``: keeps some backups of each period, and frees the chunks that only the others need."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Freed(NamedTuple):
     """
     :param size: in bytes; ``None`` if no space could be freed now.
     :param line: for stdout.
-    :param failed: damage is the reason, which was said on stderr.
+    :param failed: damage prevented it, which was reported on stderr.
     """
 
     size: int | None
@@ -101,7 +101,7 @@ def forget_backups(
 
 
 def free_space(vault: Vault, count: int) -> Freed:
-    """Frees what no backup needs, after so many were forgotten."""
+    """Frees the chunks that no backup needs, after ``count`` backups were forgotten."""
     line = f"{plural(count, 'backup')} forgotten"
     try:
         size, who = free(vault)

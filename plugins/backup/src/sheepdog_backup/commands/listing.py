@@ -1,4 +1,4 @@
-"""``dog backup list``: which volumes have backups, and of which times."""
+"""``dog backup list``: lists the volumes that have backups, and the times of the backups."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _document(backup: Backup) -> dict[str, object]:
 
 
 def _cluster_column(backups: Iterable[Backup]) -> Callable[[str], str]:
-    """The end of a line for that cluster; empty where there is only one."""
+    """A function that formats the cluster column of a line. The column is empty if there is only one cluster."""
     several = len({backup.cluster for backup in backups} - {""}) > 1
     return lambda cluster: f"  {cluster or '-'}" if several else ""
 

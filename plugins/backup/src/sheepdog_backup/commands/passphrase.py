@@ -1,4 +1,4 @@
-"""``dog backup passphrase``: puts a new passphrase in the place of the one that opens the backups."""
+"""``dog backup passphrase``: changes the passphrase of a repository."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the subcommands of ``dog backup`` have in common: they open the place, and end with a message if it fails."""
+"""Shared code of the ``dog backup`` subcommands: opens the repository, and exits with a message on errors."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Repository(NamedTuple):
 
 @contextmanager
 def failing(absent: str = "") -> Iterator[None]:
-    """What goes wrong inside ends the command with its reason, or with ``absent`` if there is no repository."""
+    """Ends the command with the message of any error in the block, or with ``absent`` if there is no repository."""
     try:
         yield
     except SheepdogError as error:
@@ -68,11 +68,11 @@ def place_of(repository: Repository, *, create: bool = False, absent: str = "") 
 
 
 def open_backups(repository: Repository, *, create: bool = False, absent: str = "") -> Vault:
-    """The place, opened. Of an encrypted one the passphrase is asked for.
+    """Opens the repository, and asks for the passphrase if it is encrypted.
 
-    :param create: it may be an empty one.
+    :param create: create a repository if the location is empty.
     :param absent: what to say if there are no backups, and ``create`` is off.
-    :raises Quit: it cannot be used; said on stderr.
+    :raises Quit: the repository cannot be used; the reason is on stderr.
     """
     place = place_of(repository, create=create, absent=absent)
     given = repository.passphrase_file is not None
@@ -96,7 +96,7 @@ def cluster_option(text: str | None) -> str | None:
 
 
 def shown_time(moment: float) -> str:
-    """For people, in their time zone."""
+    """The time in the local time zone, for display."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(moment))
 
 

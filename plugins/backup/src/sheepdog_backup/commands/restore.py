@@ -1,4 +1,4 @@
-"""``dog backup restore``: makes volumes from backups. One that exists is never replaced."""
+"""``dog backup restore``: creates volumes from backups. It never replaces an existing volume."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ from sheepdog_cli.api import (
     room_guard,
 )
 
-VOLUMES = 4  # of many, at once
-TRANSFERS = 8  # of all of them
+VOLUMES = 4  # restored in parallel
+TRANSFERS = 8  # in parallel, for each volume
 
 app = Typer()
 
@@ -131,9 +131,9 @@ def _sizes(states: VolumeStates, backups: Sequence[Backup], target: str | None, 
 def _choose(
     vault: Vault, names: Sequence[str], own: str, at: str, cluster: str | None
 ) -> tuple[list[Backup], list[str]]:
-    """The backups that are meant: of these volumes, or of all. And why there is none of some.
+    """Selects the backups of these volumes, or of all. Also returns the errors for volumes that have no usable one.
 
-    :param own: id of the cluster, whose backups come before those of others with the same name.
+    :param own: the id of this cluster, whose backups take precedence over other clusters' with the same name.
     """
     fits, cluster = at_option(at), cluster_option(cluster)
     prefer = "" if cluster or is_run(at.strip()) else own
@@ -179,8 +179,8 @@ class _Work:
         self._lock = threading.Lock()
 
     def restore(self, backup: Backup, name: str) -> int:
-        """The exit code for this volume. What is wrong with it does not keep the others."""
-        if name != backup.name:  # a second one, to look at: what is done to the first need not be done to it
+        """Restores one volume and returns its exit code. A failure does not stop the other volumes."""
+        if name != backup.name:  # a copy for inspection does not inherit the original's schedule
             backup = replace(backup, settings=without_schedule(backup.settings))
 
         def tell(done: int, _: int) -> None:

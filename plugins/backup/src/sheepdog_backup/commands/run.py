@@ -122,7 +122,7 @@ def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeS
         record_repository(states, location, vault.identity)
         for state in listed if anew and before else ():
             if state.tag.startswith(f"backup.{before}."):
-                with suppress(RequestError):  # a client reads it; it goes when its volume is deleted
+                with suppress(RequestError):  # a client has it open; it is removed with its volume
                     states.remove(state.name, state.tag)
     return vault
 
@@ -150,7 +150,7 @@ def _save(
 def _details(
     states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState], *, with_snapshots: bool
 ) -> tuple[dict[str, Details], dict[str, str]]:
-    """What is saved with each volume; and the volumes for which that cannot be had, with the reason."""
+    """The details to save with each volume, and the reason for each volume whose details cannot be read."""
     snapshots: dict[str, list[VolumeState]] = {name: [] for name in names}
     tags = {(state.name, state.tag) for state in listed}
     for state in sorted(listed, key=lambda state: state.snap_id) if with_snapshots else ():
@@ -172,7 +172,7 @@ def _chosen(
     listed: Iterable[VolumeState],
     unread: Sequence[str],
 ) -> tuple[list[str], int]:
-    """The volumes that are meant, and the exit code if there are not all of them."""
+    """The selected volumes, and an exit code that is nonzero if some of them cannot be saved."""
     code = 0
     working = {state.name: state for state in listed if not state.snapshot}
     filling = states.incomplete()
