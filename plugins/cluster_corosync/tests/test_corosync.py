@@ -91,7 +91,7 @@ class TestCorosync(ClusterKit, ServiceKit):
                     return CorosyncDriver(CorosyncOptions("x", session_s, connect_timeout_s=connect_s), join)
 
                 def spoil() -> None:
-                    """Another program is in the group, and greets whoever comes."""
+                    """Acts as another program in the group, which sends a message whenever the group changes."""
                     there = threading.Event()
 
                     def greet(tidings) -> None:

@@ -147,7 +147,7 @@ def test_not_allowed(corosync, tmp_path):
     [("", "provider: corosync_votequorum"), ("provider: corosync_votequorum\ntwo_node: 1", "two_node.*third host")],
 )
 async def test_no_real_quorum(tmp_path, quorum, match):
-    """Where both halves of a divided cluster would go on no sheep joins, and the message says what to configure."""
+    """If both sides of a partition could continue, no sheep joins, and the message says what to configure."""
     with ExitStack() as stack:
         server, _ = await run_sync(partial(start_corosync, tmp_path, stack, 2, quorum=quorum))
         with anyio.fail_after(PATIENCE_S), pytest.raises(ConfigError, match=match):
@@ -157,7 +157,7 @@ async def test_no_real_quorum(tmp_path, quorum, match):
 
 @pytest.mark.anyio
 async def test_hanging_daemon(tmp_path):
-    """However often we try to reach a daemon that hangs, one thread waits for it; when it goes on we join."""
+    """Repeated joins leave only one thread waiting for a hung daemon, and a join succeeds once it resumes."""
     with ExitStack() as stack:
         (server,) = await run_sync(start_corosync, tmp_path, stack)
         driver = CorosyncDriver(CorosyncOptions("x", 5.0, server.namespace, connect_timeout_s=0.3))
@@ -255,9 +255,9 @@ async def test_host_dies(tmp_path, connect):
 
 @pytest.mark.anyio
 async def test_partition_and_merge(tmp_path, connect):
-    """The side without the quorum stops before the others go on without it; after the merge its sheep join anew.
+    """The side without the quorum stops before the other continues, and its sheep join again after the merge.
 
-    Nothing that is said on that side is ever delivered.
+    Nothing that is sent on that side is ever delivered.
     """
     reason = why_not()
     if reason is not None:

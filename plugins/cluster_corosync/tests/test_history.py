@@ -116,7 +116,7 @@ class World:
             self.join(node)
 
     def took_effect(self, line, position, record, event):
-        """One history, and nobody who is counted out believes that he is in."""
+        """Checks that there is one history, and that no removed member still considers itself alive."""
         assert self.effects.setdefault((line, position), record) == record, f"two histories at {position}"
         if isinstance(event, Left):
             self.left += 1
@@ -189,7 +189,7 @@ class World:
                 for node in together:
                     while self.heard[node] < most:
                         self.hear(node)
-                    # what nobody else has got is said again
+                    # messages that no process has received are sent again
                     self.batchers[node].extendleft(reversed([item for item in order[most:] if item[0][0] == node]))
             number = max(self.number[node] for node in part) + 4
             name = (*sorted(part), number)

@@ -17,6 +17,6 @@ def sheepdog_cluster_driver(options: str) -> ClusterDriver:
     :raises ConfigError: the options cannot be understood.
     """
     parsed = CorosyncOptions.parse(options)
-    from sheepdog_cluster_corosync.driver import CorosyncDriver  # brings an event loop
+    from sheepdog_cluster_corosync.driver import CorosyncDriver  # imported late: it loads the async libraries
 
     return CorosyncDriver(parsed)

@@ -1,6 +1,6 @@
-"""Sessions on Corosync: the half that waits, and the clock.
+"""Sessions on Corosync: the asynchronous part, with its timers.
 
-What is agreed on, and how, is in ``history``; how this process hears the others in ``ring``.
+``history`` has the agreement protocol, and ``ring`` the connection to the Corosync daemon.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from sheepdog_cluster_corosync.ring import Closed, Down, Formed, Heard, Librarie
 logger = logging.getLogger(__name__)
 
 SESSION_S_MIN = 2.0
-STALLS = 2.0  # session times without the option: so many times what Corosync needs to notice and to replace a dead host
-SESSION_S = 16.0  # what that comes to with Corosync's defaults; until we have asked
-GATHERING_S = 0.1  # between two looks while there is no view
-PENDING_MAX = 256  # records that not everybody has yet; who has more to say waits
+STALLS = 2.0  # the default session time, in multiples of the time that Corosync needs to exclude a dead host
+SESSION_S = 16.0  # the result with Corosync's defaults, used until the daemon has reported its timeouts
+GATHERING_S = 0.1  # between ticks while there is no view
+PENDING_MAX = 256  # records that not all members have yet; further appends wait
 UNREAD_MAX = 10_000  # records that wait for the caller of events()
 
 
@@ -47,13 +47,13 @@ class Wire(Protocol):
 
 
 Connect: TypeAlias = Callable[[CorosyncOptions, Callable[[Tidings], None]], Wire]
-"""Joins the group, and tells what happens there."""
+"""Joins the group, and passes its events to the callback."""
 
 
 def connect(options: CorosyncOptions, tell: Callable[[Tidings], None]) -> Wire:
-    """By the daemon of this host.
+    """Joins the group through the Corosync daemon of this host.
 
-    :raises ConfigError: Corosync's libraries are not here.
+    :raises ConfigError: Corosync's libraries are not installed.
     """
     try:
         libraries = Libraries.load()
@@ -63,7 +63,7 @@ def connect(options: CorosyncOptions, tell: Callable[[Tidings], None]) -> Wire:
 
 
 class CorosyncDriver(ServiceDriver):
-    """The cluster that is one group of a Corosync cluster."""
+    """Connects a node to the cluster that is one process group of Corosync."""
 
     name = "corosync"
 
@@ -72,7 +72,7 @@ class CorosyncDriver(ServiceDriver):
         self.options = options
         self.connect = connect
         self.open: set[bytes] = set()
-        """Sessions that are not out of the group yet; while the daemon hangs that can take for ever."""
+        """The sessions that have not left the group yet, which they cannot do while the daemon hangs."""
         self.detection_s = (options.session_s or SESSION_S) * (LATE + 1 / STALLS) + 0.5
 
     def session(self, me: Node) -> CorosyncSession:
@@ -80,7 +80,7 @@ class CorosyncDriver(ServiceDriver):
 
 
 class CorosyncSession(ServiceSession):
-    """One member."""
+    """The session of one member."""
 
     def __init__(self, driver: CorosyncDriver, me: Node) -> None:
         options = driver.options
@@ -103,7 +103,7 @@ class CorosyncSession(ServiceSession):
 
     async def begin(self, tasks: anyio.abc.TaskGroup, greeting: bytes) -> None:
         with anyio.move_on_after(self._options.connect_timeout_s) as scope:
-            while self._open:  # one thread that waits for a daemon that hangs is enough
+            while self._open:  # at most one thread may wait for a daemon that hangs
                 await anyio.sleep(GATHERING_S)
             self._wire = self._connect(self._options, self._tell)
             self._open.add(self.id)
@@ -114,9 +114,9 @@ class CorosyncSession(ServiceSession):
             raise ClusterUnavailable(f"{self.service}: {self._trouble()}")
 
     async def _enter(self, greeting: bytes) -> None:
-        """We are a member.
+        """Joins the cluster.
 
-        :raises ConfigError: another session has our identity, or only an operator can help.
+        :raises ConfigError: another session has this node's identity, or an operator must fix the configuration.
         """
         history = self._history
         asked_s = time.monotonic()
@@ -140,15 +140,15 @@ class CorosyncSession(ServiceSession):
         self.contact(asked_s)  # all members have answered since
 
     def _judged(self, resets: int) -> bool:
-        """Our join took effect, or never will."""
+        """Whether this session's join has taken effect, or never will."""
         return self.joined or self._refused or self._history.resets != resets
 
     def _viewed(self, view: bytes | None) -> bool:
-        """That view has ended."""
+        """Whether that view has ended."""
         return self._history.view != view
 
     def _trouble(self) -> str:
-        """Why we are no member yet."""
+        """The reason why this session has not joined yet."""
         if self._down is not None:
             return self._down.reason
         if not self._history.quorate:
@@ -177,14 +177,14 @@ class CorosyncSession(ServiceSession):
                 return
 
     def _placed(self, number: int, view: bytes | None) -> bool:
-        """The record of that number has its place, or cannot get it in that view."""
+        """Whether the record with that number is in the history, or its view has ended."""
         return self._history.accepted >= number or self._viewed(view)
 
     async def _until(self, holds: Callable[[], object]) -> None:
-        """``holds()`` is true.
+        """Waits until ``holds()`` is true.
 
-        :raises SessionLost: it will not be.
-        :raises ConfigError: we are no member, and only an operator can help.
+        :raises SessionLost: the session was lost first.
+        :raises ConfigError: the session has not joined, and an operator must fix the configuration.
         """
         while True:
             self.check_lost()
@@ -205,13 +205,13 @@ class CorosyncSession(ServiceSession):
         self._wire.send(data)
 
     def _tell(self, tidings: Tidings) -> None:
-        """Runs on the thread of the wire."""
+        """Passes an event to the event loop. Runs on the thread of the ``Ring``."""
         if isinstance(tidings, Closed):
             self._open.discard(self.id)
         self.mailbox.post(partial(self._learn, tidings))
 
     def _learn(self, tidings: Tidings) -> None:
-        """Runs on the loop, in order."""
+        """Handles an event from Corosync. Runs on the event loop, in delivery order."""
         if isinstance(tidings, Closed):
             self._closed_wire.set()
             return
@@ -245,7 +245,7 @@ class CorosyncSession(ServiceSession):
         self._look()
 
     def _look(self) -> None:
-        """Whatever has come of it takes effect for the session."""
+        """Updates the session from the state of the history, and wakes the waiting tasks."""
         history = self._history
         self.state = history.state
         if history.proved_s is not None:
@@ -257,7 +257,7 @@ class CorosyncSession(ServiceSession):
         self.notify()
 
     async def _follow(self) -> None:
-        """What took effect is taken, until the session is lost."""
+        """Processes the records that have taken effect, until the session is lost."""
         while self.lost is None:
             record = self._history.next()
             if record is None:
@@ -269,14 +269,14 @@ class CorosyncSession(ServiceSession):
                 self._despair(error)
 
     def _despair(self, error: RecordDamaged) -> None:
-        """Somebody said what no member says."""
+        """Ends the session because of an invalid record."""
         logger.error("%s cannot be followed: %s", self.service, error)
         self.lose(str(error))
 
-    # -- who lives ----------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Shows that we live, and looks whether the others do."""
+        """Sends this member's heartbeats, and checks those of the others."""
         while self.lost is None:
             pause_s = self.session_s / BEATS
             if self._history.view is None:
@@ -291,7 +291,7 @@ class CorosyncSession(ServiceSession):
                 self._look()
 
     def _expire(self) -> None:
-        """The session is lost when the others may have counted us out."""
+        """Ends the session once the other members may have declared it dead."""
         if self.joined and time.monotonic() - self._contact_s > self.session_s:
             self.lose(f"no contact with a quorum of {self.service} for {self.session_s:.1f} s")
 

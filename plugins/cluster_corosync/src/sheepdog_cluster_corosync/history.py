@@ -1,31 +1,32 @@
-"""How the members keep one history, though Corosync forgets.
+"""The protocol by which the members agree on one history, although Corosync stores no messages.
 
-Corosync brings messages to all processes of a group in one order, but it has no memory: who joins does not know what
-was said before, and when the network falls apart, or a daemon ends, some have heard more than others. So each member
-keeps the history, which consists of the records of a :class:`~sheepdog.api.GroupState`, and a record takes effect only
-when *all* members have it. Everything is decided by what Corosync delivered, at its place in the order.
+Corosync delivers messages to all processes of a group in one order, but does not keep them. A joining process does not
+learn the earlier messages, and after a partition or the end of a daemon some processes have received more than others.
+Each member therefore keeps the history, which consists of the records of a :class:`~sheepdog.api.GroupState`, and a
+record takes effect only when *all* members have it. Every decision depends on the messages that Corosync has delivered,
+in their order.
 
-*Gathering.* When the group changes nothing more is added to the history. Everybody says how much of it he has
-(``HELLO``). When all have spoken, the one who has most sends a *view* (``VIEW``): who takes part, the state for those
-who are new, and the records that others may lack. It begins for all at its place in the order, unless the group has
-changed again.
+*View change.* When the group changes, the history stops growing. Each process announces how much of it it has
+(``HELLO``). When all have done so, the one with the most proposes a *view* (``VIEW``): the participants, the state for
+new ones, and the records that others may lack. The view begins for all of them when that message is delivered, unless
+the group has changed again.
 
-*A view.* ``RECORD`` adds a record, and everybody who takes part says how many he has (``ACK``). What all have takes
-effect. ``STIR`` ends the view, since somebody is silent.
+*In a view.* ``RECORD`` adds a record, and each participant acknowledges how many it has (``ACK``). A record takes
+effect when all have it. ``STIR`` ends the view when a participant is silent.
 
-*Absent members.* No view begins without all members, so whatever took effect anywhere is known to everybody who takes
-part in the next view. A member who is absent is waited for until he must have given up by himself: he does so when he
-had no contact with a quorum for his session time. A process that ended has given up already. Then the view begins with
-the record that he left.
+*Absent members.* No view begins without all members, so every participant of the next view knows each record that has
+taken effect anywhere. The others wait for an absent member until it must have ended its own session, which it does
+after its session time without contact with a quorum. They need not wait for a process that has ended. The view then
+begins with a leave record for that member.
 
-*Quorum.* Without it nobody proposes a view, and nobody says that he has a record. So at most one part of a divided
-cluster goes on.
+*Quorum.* A process without a quorum neither proposes a view nor acknowledges a record. So at most one side of a
+partitioned cluster continues.
 
-*Contact* is proved by signs of life (``BEAT``), each sent after the one before was delivered to its sender: in between
-the token of the ring has been with all daemons. It counts from when the first of the two was sent.
+*Contact* is proved by heartbeats (``BEAT``). A process sends each one after the previous one was delivered back to it,
+so the ring's token has visited all daemons in between. The contact counts from when the first of the two was sent.
 
-When nobody is a member yet, a new history begins. When two histories meet, since all daemons were down and newcomers
-were faster than the members, the one with more members goes on; the others join anew.
+When there is no member yet, a new history begins. Two histories can meet if all daemons were down and new processes
+joined before the members returned. The one with more members then continues, and the others join again.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ import cbor2
 from sheepdog.api import GroupMember, GroupState, RecordDamaged
 from sheepdog_cluster_corosync.ring import Formed, Members, Process, Quorum, Reason
 
-BEATS = 10  # signs of life per session time
-SLEEP = 0.25  # of a session time without a tick: the machine, or the process, stood still
-GRACE_S = 0.3  # a daemon that ends in order reports the end of processes that live; its node is gone that much later
-LATE = 1.05  # of a session time: clocks differ
+BEATS = 10  # heartbeats per session time
+SLEEP = 0.25  # this fraction of a session time without a tick means that the host or the process was paused
+GRACE_S = 0.3  # a daemon that shuts down reports its live processes as ended; its node leaves within this time
+LATE = 1.05  # times the session time, to allow for clock drift
 RING_STEP = 4  # between the numbers of two rings that follow each other
 MARK = "sheep"  # every message begins with it
 
@@ -60,11 +61,11 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What a session said when the group changed.
+    """The announcement that a session sends when the group changes.
 
-    :param count: of its hellos.
+    :param count: how many hellos the session has sent.
     :param joined: it is a member; otherwise it has nothing that others need.
-    :param line: of which history.
+    :param line: identifies its history.
     :param view: number of the last view that it took part in.
     :param received: how many records it has.
     """
@@ -78,14 +79,14 @@ class Hello:
 
 
 class History:
-    """What one session has of the group's history.
+    """One session's copy of the group's history.
 
-    Its owner hands it everything that Corosync delivers, in that order, and calls ``tick`` now and then.
+    Its owner passes it everything that Corosync delivers, in order, and calls ``tick`` periodically.
 
-    :param session: who we are.
+    :param session: the id of this session.
     :param session_s: our session time.
     :param say: multicasts a message.
-    :param clock: seconds, never going back.
+    :param clock: a monotonic clock in seconds.
     """
 
     def __init__(
@@ -97,48 +98,48 @@ class History:
         """After ``applied`` records. The owner applies to it what ``next`` returns, before anything else."""
         self.applied = 0
         self.view: bytes | None = None
-        """The view that goes on; None while we gather."""
+        """The current view; None during a view change."""
         self.resets = 0
-        """How often we began with a state of others."""
+        """How often this session has replaced its state with that of a view."""
         self.accepted = 0
-        """Number of our last record that has its place."""
+        """The number of this session's last record that is in the history."""
         self.proved_s: float | None = None
-        """At that time we were in contact with a quorum."""
+        """The latest time at which this session was certainly in contact with a quorum."""
         self.lost: str | None = None
-        """Why the others go on without us."""
+        """Why the other members have continued without this session."""
         self.absent: tuple[str, ...] = ()
         """Members that we wait for."""
         self.foreign = False
-        """Somebody in the group speaks another language."""
+        """A process in the group sends messages that are not from this driver."""
         self._say = say
         self._clock = clock
         # the history
         self._line = b""
         self._view_number = 0
         self._tail: list[bytes] = []  # records that have not taken effect
-        self._agreed = 0  # so many records are with everybody
+        self._agreed = 0  # the number of records that all participants have
         self._offered = 0  # number of our last record
         # this view
-        self._acks: dict[bytes, int] = {}  # of all who take part
+        self._acks: dict[bytes, int] = {}  # by participant
         self._acked = -1
         self._acking = False
-        self._missed: bytes | None = None  # the view that goes on without us
-        # the next one
+        self._missed: bytes | None = None  # a view that has begun without this session
+        # the next view
         self._hellos: dict[Process, Hello] = {}
         self._hello_count = 0
         self._proposal: dict[bytes, int] | None = None
         self._proposals = 0
-        # who lives
+        # liveness
         self._processes: frozenset[Process] = frozenset()
         self._sessions: dict[Process, bytes] = {}
         self._strangers: set[Process] = set()
         self._heard_s: dict[Process | bytes, float] = {}
-        self._since_s = clock()  # silence counts from then on, not before
+        self._since_s = clock()  # the silence of others is measured from this time at the earliest
         self._awake_s = self._since_s
         self._ended: set[bytes] = set()  # sessions that left, or whose process did
-        self._ending: dict[bytes, tuple[int, float]] = {}  # node and time of a process that is said to have ended
-        self._beating_s: float | None = None  # when the sign of life was sent that is on its way
-        self._beat_s: float | None = None  # when the last one was sent that came back
+        self._ending: dict[bytes, tuple[int, float]] = {}  # node and deadline of a process that was reported as ended
+        self._beating_s: float | None = None  # when the heartbeat in flight was sent
+        self._beat_s: float | None = None  # when the last delivered heartbeat was sent
         # the ring
         self._ring = -1
         self._votes: dict[int, bool] = {}  # which rings have the quorum; it may be reported before a ring is formed
@@ -147,7 +148,7 @@ class History:
 
     @property
     def quorate(self) -> bool:
-        """Whether the ring that we hear has the quorum."""
+        """Whether the current ring has the quorum."""
         return self._votes.get(self._ring, False)
 
     @property
@@ -156,7 +157,7 @@ class History:
 
     @property
     def pending(self) -> int:
-        """How many records are not with everybody yet."""
+        """How many records have not been acknowledged by all participants."""
         return self.applied + len(self._tail) - self._agreed
 
     @property
@@ -172,30 +173,33 @@ class History:
         return self._tail.pop(0)
 
     def offer(self, record: bytes) -> int:
-        """The record is on its way into this view; it has its place when ``accepted`` is the number returned."""
+        """Sends the record in this view, and returns its number.
+
+        It is in the history when ``accepted`` reaches that.
+        """
         self._offered += 1
         self._tell(Kind.RECORD, self.view, self._offered, record)
         return self._offered
 
     def expected(self) -> GroupState:
-        """The state when all that we have has taken effect.
+        """The state after all received records have taken effect.
 
-        :raises RecordDamaged: no member writes such records.
+        :raises RecordDamaged: one of them is invalid.
         """
         state = self.state.copy()
         for record in self._tail:
             state.apply(record)
         return state
 
-    # -- what Corosync tells ------------------------------------------------------------------------------------
+    # -- events from Corosync -----------------------------------------------------------------------------------
 
     def connect(self) -> None:
-        """We are about to hear the group, for the first time or again; what was said in between is unknown."""
+        """Handles a new connection to the group. The messages that were sent before it are unknown."""
         self.disconnect()
         self._since_s = self._clock()
 
     def disconnect(self) -> None:
-        """We hear nothing any more."""
+        """Handles the loss of the connection to the daemon."""
         self._processes = frozenset()
         self._ring = -1
         self._beating_s = self._beat_s = None
@@ -203,7 +207,7 @@ class History:
         self._end_view()
 
     def change(self, members: Members) -> None:
-        """The group changed."""
+        """Handles a change of the group's processes."""
         self._wake()
         now_s = self._clock()
         for process, reason in members.left:
@@ -223,7 +227,7 @@ class History:
         self._gather()
 
     def form(self, ring: Formed) -> None:
-        """The daemons formed a ring."""
+        """Handles a new ring of daemons."""
         self._wake()
         if not self.quorate or ring.number != self._ring + RING_STEP:
             # There may have been a quorum without us, and members who were in contact with it a moment ago.
@@ -231,12 +235,12 @@ class History:
         self._ring = ring.number
         self._votes = {number: quorate for number, quorate in self._votes.items() if number >= ring.number}
         self._beat_s = None
-        # Whose daemon went away may live, and come back with it.
+        # A process whose daemon has left the ring may be alive, and return with it.
         self._ending = {session: end for session, end in self._ending.items() if end[0] in ring.nodes}
         self._quorum_changed()
 
     def vote(self, quorum: Quorum) -> None:
-        """A ring has the quorum, or has it not."""
+        """Handles the report of whether a ring has the quorum."""
         self._wake()
         if quorum.quorate and self._votes.get(quorum.number) is False:
             self._since_s = self._clock()
@@ -251,9 +255,9 @@ class History:
             self._beat_s = None
 
     def hear(self, process: Process, data: bytes) -> None:
-        """A message came.
+        """Handles a message.
 
-        :raises RecordDamaged: a member wrote what no member writes.
+        :raises RecordDamaged: a member has sent an invalid one.
         """
         self._wake()
         try:
@@ -327,7 +331,7 @@ class History:
         self._tell(Kind.HELLO, self._hello_count, self.joined, self._line, self._view_number, received)
 
     def _propose(self) -> None:
-        """A view is proposed, if it is our turn and the time has come."""
+        """Proposes a view, if this session has the longest history and need not wait for any process."""
         if self.view is not None or not self.quorate or not self._hellos:
             return
         for process in self._processes - self._strangers:
@@ -363,7 +367,7 @@ class History:
     def _begin_view(
         self, name: bytes, number: int, line: bytes, present: dict[bytes, int], snapshot: bytes, records: list[bytes]
     ) -> None:
-        """The view begins, unless somebody who is to take part has said something else since it was proposed."""
+        """Begins the view, unless a participant's hello has changed since the view was proposed."""
         hellos = {hello.session: hello.count for hello in self._hellos.values()}
         if any(hellos.get(session) != count for session, count in present.items()):
             return
@@ -373,11 +377,11 @@ class History:
             self.lost = "the other members continued without this node"
             return
         if self.session not in present:
-            self._end_view()  # as for those who take part: a later proposal from the same hellos begins for nobody
+            self._end_view()  # as the participants do, so that all ignore a later proposal from the same hellos
             self._missed = name
             self._tell(Kind.STIR, name)
             return
-        if known:  # what took effect for anybody is with us; so we have all up to there
+        if known:  # this session has acknowledged every record that took effect, so it has all up to ``base``
             if (received := self.applied + len(self._tail)) < base:
                 raise RecordDamaged(f"{base} records took effect, and this node has only {received}")
             self._tail = [*self._tail[: max(0, base - self.applied)], *records[max(0, self.applied - base) :]]
@@ -395,16 +399,16 @@ class History:
         self._ack()
 
     def _ack(self) -> None:
-        """The others hear how many records we have; one such message is on its way at a time."""
+        """Acknowledges the received records. Only one acknowledgement is in flight at a time."""
         received = self.applied + len(self._tail)
         if self.view is not None and self.quorate and received > self._acked and not self._acking:
             self._acked, self._acking = received, True
             self._tell(Kind.ACK, self.view, received)
 
-    # -- who lives ----------------------------------------------------------------------------------------------
+    # -- liveness -----------------------------------------------------------------------------------------------
 
     def _beaten(self) -> None:
-        """Our sign of life came back."""
+        """Handles the delivery of this session's own heartbeat."""
         if self.quorate:
             if self._beat_s is not None:
                 self.proved_s = self._beat_s
@@ -412,20 +416,20 @@ class History:
         self._beating_s = None
 
     def _wake(self) -> None:
-        """If we slept, what the others said meanwhile has yet to be heard: nobody was silent. Comes before all else."""
+        """Restarts the silence timers after a pause, whose messages are still unread. Every handler calls it first."""
         now_s = self._clock()
         if now_s - self._awake_s > SLEEP * self.session_s:
             self._since_s = now_s
         self._awake_s = now_s
 
     def _silent(self, who: Process | bytes) -> bool:
-        """Whether a session, or a process that never spoke, has been silent for so long that it has given up."""
+        """Whether a session, or a process that has sent nothing, has been silent for longer than its session time."""
         member = self.state.members.get(who) if isinstance(who, bytes) else None
         own_s = member.notes[0] / 1000 if member is not None and member.notes else self.session_s
         return self._clock() - max(self._heard_s.get(who, self._since_s), self._since_s) > LATE * own_s
 
     def _gone(self, member: GroupMember) -> bool:
-        """The member has given up, or ended."""
+        """Whether the member's session has expired or its process has ended."""
         if member.session in self._ended:
             return True
         _, end_s = self._ending.get(member.session, (0, float("inf")))

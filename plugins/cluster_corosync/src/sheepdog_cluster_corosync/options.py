@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from sheepdog.api import ConfigError, PluginOptions
 
 DEFAULT_GROUP = "sheepdog"
-PREFIX = "sheep/"  # the original's group is called "sheepdog"; we never meet it
-GROUP_BYTES_MAX = 128 - len(PREFIX)  # what Corosync takes
+PREFIX = "sheep/"  # keeps our groups apart from the original's, which is called "sheepdog"
+GROUP_BYTES_MAX = 128 - len(PREFIX)  # Corosync's limit
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 500, 3_600_000
 USAGE = "use [GROUP], then any of timeout=MS, netns=PATH"
 
 
 @dataclass(frozen=True, slots=True)
 class CorosyncOptions:
-    """Which cluster of this host's corosync.
+    """Selects a process group in this host's Corosync.
 
-    :param session_s: a member that is silent for that long has left; None: as Corosync's own times suggest.
+    :param session_s: a member that is silent for that long has left; None derives it from Corosync's timeouts.
     :param namespace: file of the network namespace where corosync runs, if that is not ours.
     """
 

@@ -1,14 +1,14 @@
-"""One process's place in a closed process group of Corosync.
+"""The membership of one process in a closed process group of Corosync.
 
-A thread of its own talks to the corosync daemon of this host, since every call of its libraries waits for the daemon,
-which may hang. It joins the group, and joins again whenever the daemon went away and came back. What it hears it tells
-in the order in which Corosync delivers it: that order is the same for all processes of the group, and a change of the
-group has its place in it.
+A dedicated thread talks to this host's Corosync daemon, because every library call waits for the daemon, which may
+hang. The thread joins the group, and joins again after the daemon has restarted. It reports events in the order in
+which Corosync delivers them. That order is the same for all processes of the group, and includes the changes of the
+group.
 
-Messages are cut into pieces, because Corosync has a limit, and its library would block while it cuts them itself. Who
-did not see all pieces of a message, since the group changed in the middle, does not see the message; nobody else does.
+Messages are split into fragments, because Corosync limits their size and its library would block while splitting them.
+If the group changes between the fragments of a message, every process drops that message.
 
-Nothing of Sheepdog is needed here.
+This module does not depend on the rest of Sheepdog.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from typing import Any, TypeAlias
 
 PIECE_BYTES = 64 * 1024
 RETRY_S = 0.2  # between attempts to reach the daemon
-CONGESTED_S = 0.005  # until we try again what the daemon had no room for
-TURN_MAX = 64  # messages heard before it is our turn to speak, and the reverse
-FIRST, LAST = 1, 2  # of the pieces of a message
+CONGESTED_S = 0.005  # before sending again when the daemon's queue was full
+TURN_MAX = 64  # messages received before the thread sends again, and the reverse
+FIRST, LAST = 1, 2  # flags of a fragment
 
 OK, LIBRARY, TRY_AGAIN, ACCESS, EXIST, SECURITY = 1, 2, 6, 11, 14, 100
 DISPATCH_ONE_NONBLOCKING = 4
@@ -66,7 +66,7 @@ class Reason(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Up:
-    """We are about to join. Without a message for ``stall_s`` Corosync may be reforming the ring."""
+    """The process is about to join. Corosync may deliver nothing for ``stall_s`` while it forms a new ring."""
 
     node: int
     stall_s: float
@@ -74,9 +74,9 @@ class Up:
 
 @dataclass(frozen=True, slots=True)
 class Down:
-    """The daemon cannot be reached; what was not heard until now is lost. Attempts go on.
+    """The daemon cannot be reached, and undelivered messages are lost. The thread keeps trying to connect.
 
-    :param hopeless: only an operator can help.
+    :param hopeless: an operator must fix the configuration.
     """
 
     reason: str
@@ -93,7 +93,7 @@ class Members:
 
 @dataclass(frozen=True, slots=True)
 class Formed:
-    """The daemons on ``nodes`` formed a ring. What follows was heard by it. The next ring has a number larger by 4."""
+    """The daemons on ``nodes`` formed a ring, which delivers the following events. Ring numbers grow by 4."""
 
     number: int
     nodes: frozenset[int]
@@ -109,7 +109,7 @@ class Quorum:
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """``process`` said ``data``."""
+    """A message from ``process``."""
 
     process: Process
     data: bytes
@@ -117,14 +117,14 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The last word: we are out of the group."""
+    """The last event: this process has left the group."""
 
 
 Tidings: TypeAlias = Up | Down | Members | Formed | Quorum | Heard | Closed
 
 
 class _Trouble(Exception):
-    """The connection to the daemon is of no use any more."""
+    """The connection to the daemon has failed."""
 
     def __init__(self, reason: str, hopeless: bool = False) -> None:
         super().__init__(reason)
@@ -170,7 +170,7 @@ class _QuorumCallbacks(Structure):
 
 @dataclass(frozen=True)
 class Libraries:
-    """Those of Corosync 3."""
+    """The client libraries of Corosync 3."""
 
     cpg: ctypes.CDLL
     quorum: ctypes.CDLL
@@ -183,7 +183,7 @@ class Libraries:
 
 
 def pieces(data: bytes) -> Iterator[bytes]:
-    """What is sent for a message."""
+    """Splits a message into fragments."""
     for start in range(0, max(len(data), 1), PIECE_BYTES):
         end = start + PIECE_BYTES
         yield bytes([FIRST * (start == 0) | LAST * (end >= len(data))]) + data[start:end]
@@ -215,12 +215,12 @@ class Ring:
         threading.Thread(target=self._run, name="corosync", daemon=True).start()
 
     def send(self, data: bytes) -> None:
-        """``data`` is multicast after all that was sent before. Lost, without a word, if the daemon goes away first."""
+        """Multicasts ``data`` after all earlier messages. It is silently lost if the daemon ends first."""
         self._batcher.extend(pieces(data))
         self._wake()
 
     def close(self) -> None:
-        """We leave the group soon; ``Closed`` says when. While the daemon hangs we cannot."""
+        """Starts to leave the group, which cannot finish while the daemon hangs. ``Closed`` reports the end."""
         self._closing = True
         self._wake()
 
@@ -231,7 +231,7 @@ class Ring:
                     os.write(self._waker, b"\0")
 
     def _sleep(self, descriptors: list[int], seconds: float | None) -> None:
-        """Until somebody wants something of us."""
+        """Waits for a wake-up, a readable descriptor or the timeout."""
         poll = select.poll()
         for descriptor in (self._woken, *descriptors):
             poll.register(descriptor, select.POLLIN)
@@ -264,9 +264,9 @@ class Ring:
 
     @contextmanager
     def _connected(self) -> Iterator[tuple[c_uint64, c_uint64]]:
-        """Handles of both services; we are in the group.
+        """Connects, joins the group, and yields the handles of the group service and the quorum service.
 
-        :raises _Trouble: it cannot be.
+        :raises _Trouble: one of these steps has failed.
         """
         cpg, quorum = self._libraries.cpg, self._libraries.quorum
         group, votes, kind, node = c_uint64(), c_uint64(), c_uint32(), c_uint32()
@@ -297,7 +297,7 @@ class Ring:
     def _stall_s(self) -> float:
         """How long nothing is delivered when a host dies: until its silence is noticed, and agreed on.
 
-        :raises _Trouble: Corosync is configured so that both halves of a divided cluster may go on.
+        :raises _Trouble: Corosync's configuration lets both sides of a partitioned cluster continue.
         """
         cmap, handle = self._libraries.cmap, c_uint64()
         _check(cmap.cmap_initialize(byref(handle)), "ask for the times of")
@@ -360,7 +360,7 @@ class Ring:
         piece = ctypes.string_at(data, size)
         process = (node, pid)
         flags = piece[0] if piece else LAST + FIRST + 1
-        if flags > FIRST | LAST:  # not of our making, as the reader will notice
+        if flags > FIRST | LAST:  # not from this driver, as the reader will notice
             self._tell(Heard(process, piece))
             return
         if flags & FIRST:
@@ -387,9 +387,9 @@ class Ring:
 
 
 def _enter(namespace: str) -> None:
-    """This thread makes its sockets there.
+    """Moves this thread into the network namespace.
 
-    :raises _Trouble: it may not, or there is none.
+    :raises _Trouble: that is not permitted, or the namespace does not exist.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     try:
