@@ -225,7 +225,7 @@ async def test_password(tls_server, authority, tmp_path):
         tls_server.stop()
         tls_server.start()
         await anyio.to_thread.run_sync(tls_server.wait)
-        # the other one only listens, so nothing but its watch and its signs of life can tell it to log in again
+        # The other member only listens, so only its watch and its heartbeats can make it log in again.
         await members[0].broadcast(b"mark")
         await members[1].until(lambda: b"mark" in payloads(members[1]), PATIENCE_S)
         tasks.cancel_scope.cancel()

@@ -20,8 +20,8 @@ def sheepdog_cluster_driver(options: str) -> ClusterDriver:
     """
     # here, because gRPC takes long to import and the options may be wrong
     parsed = EtcdOptions.parse(options)
-    # Its handlers around fork() wait for gRPC's threads while they hold the interpreter's lock. We only ever fork to
-    # start another program, which needs none of that.
+    # gRPC's fork handlers wait for its threads while they hold the GIL. Sheep only forks to start another program,
+    # which does not need those handlers.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     from sheepdog_cluster_etcd.driver import EtcdDriver
 

@@ -1,7 +1,7 @@
-"""The library's client, which tells of watches that etcd ends.
+"""A subclass of the library's client that reports when etcd cancels a watch.
 
-Etcd answers a watch with a token that it does not know, as after its restart, with "created and cancelled" in one. The
-library takes that for a watch, and its callback never hears anything, neither an event nor an error.
+Etcd answers a watch request with an unknown token, as after its restart, with one response that says both "created" and
+"cancelled". The library treats that as a working watch, whose callback then never gets an event or an error.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from etcd3.watch import Watcher
 
 
 class WatchRefused(Exception):
-    """Etcd does not let us watch; the message is its reason."""
+    """Etcd has refused a watch; the message is its reason."""
 
 
 class HonestWatcher(Watcher):  # type: ignore[misc]  # the library is not typed
-    """A watch that is refused is an error of ``add_callback``; one that etcd ends later hands ``None`` to its callback,
-    as one does whose connection ends."""
+    """A watcher whose ``add_callback`` raises an error when etcd refuses the watch.
+
+    A watch that etcd cancels later passes ``None`` to its callback, like one whose connection is closed.
+    """
 
     def _handle_response(self, response: Any) -> None:  # Any: the library is not typed
         if not response.canceled or response.compact_revision:
@@ -37,7 +39,7 @@ class HonestWatcher(Watcher):  # type: ignore[misc]  # the library is not typed
 
 
 class Client(MultiEndpointEtcd3Client):  # type: ignore[misc]  # the library is not typed
-    """As the library's, with honest watches."""
+    """The library's client with an ``HonestWatcher``."""
 
     def get_watcher(self) -> Watcher:
         return HonestWatcher(

@@ -3,18 +3,18 @@
 The total order is that of etcd's revisions below one prefix; a watch delivers it. Transactions decide everything:
 
 =====================  ==========================================================================================
-``PREFIX/member/ID``   the record of a member, bound to its lease. Its deletion is the ``Left``, so a death needs
-                       nobody to report it. Its create revision is the age of the member.
+``PREFIX/member/ID``   the record of a member, bound to its lease. Its deletion is the ``Left``, so no member
+                       has to report a death. Its create revision is the age of the member.
 ``PREFIX/join/ID``     created together with the former; this is the ``Joined``, with the greeting, which may be large
-                       and which nobody needs later
+                       and is not needed later
 ``PREFIX/number/ID``   number of the member's last broadcast or update; makes a repeated attempt harmless
 ``PREFIX/log``         the last broadcast or update; each is one revision of this key
 =====================  ==========================================================================================
 
-A broadcast is placed only if the member key still has our create revision, so nothing of us follows our ``Left``. Who
-joins reads all members in the transaction that creates its own key, and watches from the next revision. Nothing
-accumulates below the prefix; old revisions go when etcd compacts. A watch that broke and cannot be continued because
-of a compaction ends the session, since what it missed cannot be known.
+A broadcast is only written if the member key still has our create revision, so no event of a member follows its
+``Left``. A joining node reads all members in the transaction that creates its own key, and watches from the next
+revision. Nothing accumulates below the prefix, and etcd's compaction removes old revisions. If a broken watch cannot
+resume because of a compaction, the session ends, since it may have missed events.
 
 The library blocks, so its calls run on worker threads; its watch thread only posts to the mailbox.
 """
@@ -64,21 +64,21 @@ ENDPOINT_RETRY_S = 0.3  # the library's default of 300 s would outlast any lease
 THREADS_MAX = 6
 BACKLOG_MAX = 10_000  # watch responses that wait for the caller of events()
 CHANNEL_OPTIONS = [
-    ("grpc.max_receive_message_length", -1),  # what a watch has to catch up with comes in one message
+    ("grpc.max_receive_message_length", -1),  # a watch receives its whole backlog in one message
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 1000),  # the default of two minutes would outlast any lease
-    ("grpc.use_local_subchannel_pool", 1),  # two sessions of one process share no fate
+    ("grpc.use_local_subchannel_pool", 1),  # two sessions of one process do not share a connection
 ]
 REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 class Unanswered(Exception):
-    """An attempt had no answer; another one may have."""
+    """An attempt got no answer, and may be repeated."""
 
 
 class EtcdDriver(ServiceDriver):
-    """The cluster below one prefix of an etcd."""
+    """Connects a node to the cluster below one prefix in etcd."""
 
     name = "etcd"
     expels = True
@@ -93,7 +93,7 @@ class EtcdDriver(ServiceDriver):
 
 
 class EtcdSession(ServiceSession):
-    """One member; one lease, never a second one."""
+    """The session of one member. It has a single lease, and ends with it."""
 
     def __init__(self, options: EtcdOptions, me: Node, ended: set[bytes]) -> None:
         super().__init__(me, f"etcd {options.text}", options.ttl_s, ended)
@@ -104,7 +104,7 @@ class EtcdSession(ServiceSession):
         self._limiter = anyio.CapacityLimiter(THREADS_MAX)
         self._lease: int | None = None
         self._revision = 0  # at which our member key was created
-        self._seen = 0  # revision up to which everything was taken
+        self._seen = 0  # revision up to which all events were processed
         self._placed = 0  # value of our number key, as far as we know
         self._taking = False
         self._joining: anyio.CancelScope | None = None  # ends the attempt to join
@@ -151,11 +151,11 @@ class EtcdSession(ServiceSession):
                 old.close()
 
     async def _thread(self, work: Callable[[], Any]) -> Any:  # Any: the library is not typed
-        """The result of ``work``, run on a worker thread. Cancelled, the work goes on and its result is dropped."""
+        """Runs ``work`` on a worker thread. After a cancellation the work continues, and its result is dropped."""
         return await anyio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._limiter)
 
     async def _attempt(self, work: Callable[[], Any]) -> Any:  # Any: the library is not typed
-        """As ``_thread``, with a valid token: those that etcd gave do not survive its restart.
+        """Like ``_thread``, but logs in again if necessary, because tokens do not survive a restart of etcd.
 
         :raises Unanswered: etcd does not answer, or only the next attempt will have a new token.
         :raises SessionLost: the session is over.
@@ -202,18 +202,18 @@ class EtcdSession(ServiceSession):
                 await anyio.sleep(RETRY_DELAY_S)
 
     def _note(self, error: BaseException) -> None:
-        """Kept for the message with which a join gives up; the library's own exceptions have no words."""
+        """Keeps the error's details for the message of a failed join, because the library's exceptions have no text."""
         if isinstance(error, grpc.RpcError) and error.details():
             self._trouble = f": {error.details()}"
         logger.debug("%s: %r", self.service, error)
 
     def _list(self, prefix: str, **options: Any) -> list[Any]:  # Any: the library is not typed
-        """Runs on a worker thread; the library's generator asks only while it is read."""
+        """Runs on a worker thread, because the library's generator only sends its request when it is iterated."""
         return list(self._client.get_prefix(prefix, **options))
 
     def _disconnect(self) -> None:
         """Runs on a worker thread."""
-        with self._watching:  # the library's watch thread cannot stand a channel that closes while it starts
+        with self._watching:  # the library's watch thread fails if the channel closes while it starts
             self._client.close()
 
     async def _transact(self, compare: list[Any], success: list[Any], failure: list[Any]) -> tuple[bool, list[Any]]:
@@ -244,10 +244,10 @@ class EtcdSession(ServiceSession):
         tasks.start_soon(self.beat)
 
     async def _open(self, greeting: bytes) -> None:
-        """We are a member, and know all the others at this revision.
+        """Joins, and reads the other members as of that revision.
 
         :raises ConfigError: another session has our identity.
-        :raises RecordDamaged: somebody else uses the prefix.
+        :raises RecordDamaged: another program uses the prefix.
         """
         await self._insist(self._connect)
         asked_s = time.monotonic()
@@ -276,7 +276,7 @@ class EtcdSession(ServiceSession):
             if held is None:
                 continue  # gone in between
             session = _session_of(value)
-            if session == self.id:  # our own attempt, whose answer was lost; the view of that moment is history
+            if session == self.id:  # our own attempt, whose answer was lost; read the members as of its revision
                 found = await self._insist(partial(self._list, members, revision=held.create_revision))
                 break
             if session not in self._ended:
@@ -294,11 +294,11 @@ class EtcdSession(ServiceSession):
         await self.take(entry)
 
     async def _outlast(self, held: Any) -> None:  # Any: the library is not typed
-        """The member key that stands in our way is gone, because the lease of a dead session ended.
+        """Waits until the lease of a dead session with this node's identity expires, which deletes its member key.
 
-        It may be our own from before a crash. Our own new lease is kept meanwhile.
+        It may be this node's own session from before a crash. The new lease is renewed meanwhile.
 
-        :raises ConfigError: the lease is kept by somebody who lives.
+        :raises ConfigError: a live sheep keeps renewing that lease.
         """
         started_s = time.monotonic()
         left_s: float | None = None
@@ -313,7 +313,7 @@ class EtcdSession(ServiceSession):
             if not found or found[0].create_revision != held.create_revision:
                 return
             lease = await self._insist(partial(self._client.get_lease_info, found[0].lease))
-            # A dead lease shrinks, but a new leader of etcd gives all of them their full time once more.
+            # The TTL of a dead session's lease only shrinks, except that a new etcd leader resets every TTL.
             renewals += left_s is not None and left_s < lease.TTL
             bound_s = max(bound_s, 1.5 * lease.grantedTTL + BOUND_EXTRA_S)
             if renewals >= 2 or asked_s - started_s > bound_s:
@@ -327,10 +327,10 @@ class EtcdSession(ServiceSession):
             await anyio.sleep(RETRY_DELAY_S)
 
     async def say_goodbye(self) -> None:
-        """Nothing to do: the lease, which ``disconnect`` gives back, holds our keys."""
+        """Does nothing, because ``disconnect`` revokes the lease, which deletes this member's keys."""
 
     async def report_death(self, member: GroupMember) -> None:
-        """Its member key goes, as at the end of its lease."""
+        """Deletes the member's key, as the expiry of its lease would."""
         key, do = self._key("member", member.node), self._client.transactions
         with contextlib.suppress(ConfigError):  # the end of its lease is still noticed
             found = await self._insist(lambda: self._client.get_response(key).kvs)
@@ -350,7 +350,7 @@ class EtcdSession(ServiceSession):
         await self._place(record, [])
 
     async def update(self, node: Node) -> None:
-        # Who joins later reads the member key; so it changes together with the event.
+        # Nodes that join later read the member key, so it changes in the same transaction as the event.
         assert node.id == self.me.id, f"{node.id.text} is not {self.me.id.text}"
         async with self._sending:
             self.check_lost()
@@ -360,10 +360,10 @@ class EtcdSession(ServiceSession):
             await self._place(GroupState.update_record(self.id, self._number, node), [put])
 
     async def _place(self, record: bytes, more: list[Any]) -> None:  # Any: the library is not typed
-        """The record of number ``self._number`` is placed. One call at a time.
+        """Writes the record with the number ``self._number``. Calls must not overlap.
 
-        An attempt expects the number key as the last attempt that came through has left it. So of several attempts,
-        also abandoned ones that etcd comes to late, exactly one can win.
+        Each attempt requires the number key to have the value that the last successful attempt wrote. So exactly one of
+        several attempts succeeds, even if etcd processes an abandoned one late.
         """
         do = self._client.transactions
         number = self._number
@@ -388,7 +388,7 @@ class EtcdSession(ServiceSession):
                 return
 
     async def follow(self) -> None:
-        """Everything below the prefix is taken, in order of revisions, until the session is lost."""
+        """Processes all changes below the prefix in the order of their revisions, until the session is lost."""
         try:
             while True:
                 await self._add_watch()
@@ -429,7 +429,7 @@ class EtcdSession(ServiceSession):
             self._arrived.set()
 
     async def _next_response(self) -> bool:
-        """What the watch delivers next was taken. False if the watch broke."""
+        """Processes the next response of the watch. Returns False if the watch broke."""
         while not self._backlog:
             self._arrived = anyio.Event()
             self.check_lost()
@@ -448,10 +448,10 @@ class EtcdSession(ServiceSession):
         return True
 
     def _record(self, event: Any) -> bytes | None:  # Any: the library is not typed
-        """What an event of etcd is in the order; None if nothing."""
+        """The record for an etcd event, or None if the event has none."""
         key = event.key.decode(errors="replace")
         if isinstance(event, DeleteEvent):
-            # by key, because that of a member is all that is left of it
+            # A delete event has no value, so the member is found by its key.
             for member in self.state.members.values():
                 if self._key("member", member.node) == key:
                     return GroupState.leave_record(member.session)
@@ -460,10 +460,10 @@ class EtcdSession(ServiceSession):
             return bytes(event.value)
         return None
 
-    # -- who lives ----------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------
 
     async def beat(self) -> None:
-        """Keeps the lease, and notices a watch that is silent although there is something to tell."""
+        """Renews the lease, and restarts a watch that delivers nothing although etcd has newer changes."""
         interval_s = self.session_s / 4
         behind = 0
         while self.lost is None:
@@ -483,12 +483,12 @@ class EtcdSession(ServiceSession):
             await anyio.sleep(max(0.0, interval_s - (time.monotonic() - asked_s)))
 
     async def _renew(self) -> Any:  # Any: the library is not typed
-        """Our lease has its whole time again, and the majority of etcd knows; returns all keys below the prefix.
+        """Renews the lease, confirms that with etcd's majority, and returns all keys below the prefix.
 
-        A leader of etcd that is stuck, and has a successor, answers for leases all the same (before 3.4.31 and 3.5.13).
-        So that answer counts only when a read in which the majority has a part came after it in the same term.
+        A stalled etcd leader that has been replaced still renews leases (before 3.4.31 and 3.5.13). The renewal
+        therefore only counts if a quorum read follows it in the same term.
 
-        :raises Unanswered: one of the two had no answer.
+        :raises Unanswered: the renewal or the read got no answer.
         :raises SessionLost: the lease has ended.
         """
         asked_s = time.monotonic()
@@ -503,7 +503,7 @@ class EtcdSession(ServiceSession):
         return found.kvs
 
     def _behind(self, found: Any) -> bool:  # Any: the library is not typed
-        """Whether etcd knows more than we do, although nothing waits to be taken."""
+        """Whether etcd has changes that the watch has not delivered, although no response is waiting."""
         keys = {kv.key.decode(errors="replace"): kv.mod_revision for kv in found}
         present = {key for key in keys if key.startswith(f"{self._options.prefix}/member/")}
         known = {self._key("member", member.node) for member in self.state.members.values()}
@@ -523,7 +523,7 @@ class EtcdSession(ServiceSession):
 
 
 def _session_of(value: bytes) -> bytes:
-    """The session of a member key; empty if it is not ours to understand."""
+    """The session in a member key's value; empty if this driver did not write it."""
     try:
         return bytes(cbor2.loads(value)[2])
     except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError):

@@ -16,7 +16,7 @@ USAGE = f"use HOST:PORT[,HOST:PORT...][/PREFIX], then KEY=VALUE for any of {', '
 
 @dataclass(frozen=True, slots=True)
 class EtcdOptions:
-    """Where etcd is, and how we show who we are.
+    """The endpoints of etcd, and the credentials for it.
 
     :param endpoints: (host, port) each.
     :param prefix: of all keys of the cluster.
