@@ -88,7 +88,7 @@ def test_relative_file(tmp_path, monkeypatch):
 
 
 async def test_network_namespaces(spawn, monkeypatch):
-    """Members in different network namespaces cannot wake each other, and hear of everything all the same."""
+    """Members in different network namespaces cannot wake each other, but still receive every event."""
     wake = LocalSession._wake_one
     monkeypatch.setattr(
         LocalSession, "_wake_one", lambda self, session: wake(self, session) if session == self._id else None
@@ -149,7 +149,7 @@ async def test_empty_file(file, spawn, size):
 
 
 async def test_damage_of_a_dead_cluster(file, spawn):
-    """A log that nobody uses is dropped, whatever its bytes are."""
+    """A log without live members is discarded, whatever it contains."""
     member = await spawn(0)
     await member.leave()
     with open(file, "r+b") as stream:
@@ -189,7 +189,7 @@ async def test_whole_record_damaged(file, spawn):
 
 @pytest.mark.parametrize("length", [1, 5, 8, 12, FRAME.size, FRAME.size + 1, FRAME.size + 99])
 async def test_killed_writer(file, spawn, length):
-    """What a writer leaves that was killed at any byte is skipped by everybody, also twice in a row."""
+    """All readers skip the partial record of a writer that was killed at any byte, even two in a row."""
     members = [await spawn(i) for i in range(2)]
     await settle(members, b"before")
     with open(file, "rb") as stream:
@@ -257,7 +257,7 @@ async def test_file_removed(file, spawn, replaced, monkeypatch):
 
 
 async def test_stopped_at_the_door(file, spawn):
-    """Somebody stopped while joining keeps others from joining, with an error in bounded time, but not from working."""
+    """A process stopped while joining makes other joins fail in bounded time, and does not block the members."""
     member = await spawn(0)
     stopped = Rendezvous(file)
     assert stopped._try_lock(0, 1)
@@ -309,7 +309,7 @@ async def test_status(file, spawn):
 
 
 async def worker(file: str, index: int) -> subprocess.Popen[bytes]:
-    """A member in a process whose end nobody waits for."""
+    """Starts a member in a process that is not reaped when it ends."""
     process = subprocess.Popen(
         [sys.executable, "-m", "sheepdog.testing.kits.cluster_worker", "sheepdog_cluster_local", file, "uvloop"],
         stdin=subprocess.PIPE,
@@ -408,11 +408,11 @@ async def test_closed_without_leave(file, spawn):
 
 
 async def test_many_silent_in_a_row(file, spawn, monkeypatch):
-    """Whoever lives looks past all that are silent, wherever these stand in the order of age."""
+    """A live member checks past all silent ones, wherever they are in the order of age."""
     monkeypatch.setattr(liveness, "TICK_S", 0.4)
     members = [await spawn(index, timeout_s=2.0 if 2 <= index < 7 else 30.0) for index in range(8)]
     for member in members[2:7]:
-        member.session._tick = lambda: None  # no sign of life, and no look at anybody
+        member.session._tick = lambda: None  # sends no heartbeats and checks no members
     for index in range(2, 7):
         for living in (0, 1, 7):
             await until_left(members[living], kit_node(index))
@@ -430,7 +430,7 @@ async def test_looks_do_not_grow(file, spawn, monkeypatch):
     counts = []
     for member in members:
         looks.clear()
-        member.session._tick()  # no await: nobody else looks meanwhile
+        member.session._tick()  # no await, so no other member checks meanwhile
         counts.append(len(looks))
 
     assert counts == [2] * 20

@@ -4,10 +4,9 @@ Each session follows the log with two cursors. One feeds ``events`` at the pace 
 buffer. The other, the *tail*, is moved to the end whenever membership matters: to know whom to wake, whom to watch, and
 whom to report dead. A member is woken by a datagram, and reads the log then; a lost or repeated datagram does no harm.
 
-Deaths are seen at once by the next two members in order of age (ring), which wait for the end of the process through
-a process descriptor. Within ``TICK_S`` each member looks at those that come after it, until it has met two that live:
-so whoever is dead or stopped is looked at by the next that is not, however many there are, and a tick costs the same in
-a cluster of any size.
+Members form a ring in order of age. Each waits on a process descriptor for the next two, and so detects their death at
+once. Every ``TICK_S`` each member also checks its successors, until it has found two that are alive. Any number of dead
+or stopped members is therefore detected by a live predecessor, and a tick costs the same in a cluster of any size.
 """
 
 from __future__ import annotations
@@ -51,15 +50,15 @@ from sheepdog_cluster_local.rendezvous import FRAME, LOG_AT, SLOT_COUNT, Cursor,
 
 logger = logging.getLogger(__name__)
 
-MARGIN = 0.8  # of the timeout: after that part without a heartbeat we distrust ourselves
-TAKEN_TIMEOUT_S = 0.5  # grace for a process of our identity that is just dying
+MARGIN = 0.8  # a member ends its own session after this fraction of the timeout without a heartbeat
+TAKEN_TIMEOUT_S = 0.5  # grace period for a dying process that has this node's identity
 WATCHED_COUNT = 2
 REPLAY_BATCH = 256  # records between two checkpoints while joining
 TOUCH_INTERVAL_S = 3600.0
 
 
 class LocalDriver(ClusterDriver):
-    """The cluster of all sheep on this host that name the same file."""
+    """Connects a node to the cluster of all sheep on this host that use the same file."""
 
     name = "local"
 
@@ -98,7 +97,7 @@ class LocalDriver(ClusterDriver):
 
 
 class LocalSession(ClusterSession):
-    """One member. All methods run on the loop; none of the system calls in here waits for another process."""
+    """The session of one member. All methods run on the event loop, and no system call waits for another process."""
 
     def __init__(self, options: LocalOptions, me: Node) -> None:
         self._options = options
@@ -130,7 +129,7 @@ class LocalSession(ClusterSession):
     # -- joining and leaving ------------------------------------------------------------------------------------
 
     async def enter(self, greeting: bytes) -> None:
-        """We are a member, and ``events`` will begin with our ``Joined``."""
+        """Joins the cluster. ``events`` then begins with this member's ``Joined``."""
         with anyio.move_on_after(self._options.enter_timeout_s) as scope:
             while not self._file.try_enter(self._id, time.monotonic_ns()):
                 await anyio.sleep(0.005)
@@ -162,7 +161,7 @@ class LocalSession(ClusterSession):
         self._tail = Cursor(self._file, self._cursor.position)
 
     async def _replay(self) -> None:
-        """The cursor stands at the end of the log, and its state holds there."""
+        """Loads the snapshot and replays the log to its end."""
         for _ in range(100):
             at = self._file.snapshot_position()
             try:
@@ -176,8 +175,8 @@ class LocalSession(ClusterSession):
             except RecordDamaged:
                 if self._file.snapshot_position() == at:
                     raise
-                continue  # it was discarded under our eyes
-            # From here on nobody discards what we have to read; unless a newer snapshot came in between.
+                continue  # a compaction has just discarded it
+            # The slot keeps a compaction from discarding these records, unless a newer snapshot came first.
             self._file.write_slot(self._id, time.monotonic_ns(), position)
             if self._file.snapshot_position() == at:
                 break
@@ -190,7 +189,7 @@ class LocalSession(ClusterSession):
                 await anyio.lowlevel.checkpoint()
 
     async def _ask(self, greeting: bytes) -> bool:
-        """Whether our join was accepted; if not, somebody has our identity."""
+        """Appends the join record. Returns False if it is refused because another session has this identity."""
         await anyio.lowlevel.checkpoint()
         started = liveness.pid_started(os.getpid()) or 0
         timeout_ms = max(1, self._timeout_ns // 1_000_000)
@@ -201,7 +200,7 @@ class LocalSession(ClusterSession):
         self._file.write_slot(self._id, now_ns, self._cursor.position)
         self._deadline_ns = now_ns + int(self._timeout_ns * MARGIN)
         self._file.append(GroupState.join_record(member, greeting))
-        # no await until the end: cancelled before, we never asked; after, we are in and leave
+        # No await from the append to the return, so a cancelled join has either not begun or can leave.
         for body in self._cursor:
             event = self._state.apply(body)
             if self._state.session == self._id and not isinstance(event, Left):
@@ -213,13 +212,13 @@ class LocalSession(ClusterSession):
         raise RecordDamaged("this node's join is not in the log")
 
     def start(self, tasks: anyio.abc.TaskGroup) -> None:
-        """The session keeps itself alive in ``tasks``, until they are cancelled."""
+        """Starts the heartbeat and the process watchers in ``tasks``."""
         self._tasks = tasks
         self._watch()
         tasks.start_soon(self._keep)
 
     def close(self) -> None:
-        """The others see our ``Left``; nothing of the session works any more. May be called twice."""
+        """Leaves the cluster and releases the session's resources. May be called twice."""
         if self._closed:
             return
         self._closed = True
@@ -233,7 +232,7 @@ class LocalSession(ClusterSession):
         with contextlib.suppress(OSError):
             if self._file.slot >= 0:
                 self._file.write_slot(bytes(16), 0, 0)
-        # whoever waits in events() must not wait on a descriptor that is gone
+        # A task in events() must not keep waiting on a closed descriptor.
         with contextlib.suppress(Exception):
             anyio.notify_closing(self._socket)
         self._socket.close()
@@ -262,7 +261,7 @@ class LocalSession(ClusterSession):
             self._catch_up()
         except RecordDamaged as error:
             self._lose(str(error))
-        self._check()  # still within our time: then nobody has reported us, and the record counts
+        self._check()  # before the deadline no member can have reported this one dead, so the record counts
         self._wake(self._tail_state)
 
     def alive(self) -> bool:
@@ -277,14 +276,14 @@ class LocalSession(ClusterSession):
             "log_bytes": 0 if self._closed else self._file.size() - LOG_AT,
         }
 
-    # -- our own life -------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------
 
     def _beat(self) -> None:
-        """The others know that we live now.
+        """Writes a heartbeat to this session's slot.
 
-        The deadline moves only if the new heartbeat was in the file before the old one ran out for everybody else.
-        Without the look at the clock after the write, a process stopped between the two clock readings of a write could
-        believe in a heartbeat that came too late.
+        The deadline only advances if the new heartbeat was in the file before the old one expired for the other
+        members. Without reading the clock again after the write, a process that was stopped just before it could rely
+        on a heartbeat that came too late.
         """
         if not self.alive():
             self._lose("paused or blocked for too long")
@@ -309,16 +308,16 @@ class LocalSession(ClusterSession):
             raise SessionLost(f"cluster {self._options.file}: {self._lost}")
 
     async def _keep(self) -> None:
-        """Heartbeat, look at the others, compaction; until the session is lost."""
+        """Sends heartbeats, checks the other members and compacts the log, until the session is lost."""
         while self._lost is None:
             await anyio.sleep(self._tick_s)
             try:
                 self._tick()
             except ClusterUnavailable as error:
-                logger.warning("%s", error)  # no space: what is due is done at a later tick
+                logger.warning("%s", error)  # no space; a later tick tries again
             except (RecordDamaged, OSError) as error:
                 self._lose(str(error))
-        # The slot tells the others at once that there is nothing to wait for.
+        # The cleared slot lets the others report this member without waiting for the timeout.
         with contextlib.suppress(OSError):
             self._file.write_slot(bytes(16), 0, 0)
 
@@ -331,7 +330,7 @@ class LocalSession(ClusterSession):
             return
         self._sweep()
         if self._cursor.position < self._tail.position:
-            self._wake_one(self._id)  # who wrote that could not: it is in another network namespace
+            self._wake_one(self._id)  # a writer in another network namespace cannot wake this session
         self._compact()
         if time.monotonic() - self._touched_s > TOUCH_INTERVAL_S:
             self._touched_s = time.monotonic()
@@ -340,7 +339,7 @@ class LocalSession(ClusterSession):
     # -- the others ---------------------------------------------------------------------------------------------
 
     def _catch_up(self) -> None:
-        """The tail stands at the end of the log."""
+        """Advances the tail to the end of the log."""
         changed = False
         for body in self._tail:
             changed |= isinstance(self._tail_state.apply(body), Joined | Left)
@@ -360,7 +359,7 @@ class LocalSession(ClusterSession):
         return [member for member in ring[index:] + ring[:index] if member.session != self._id]
 
     def _sweep(self) -> None:
-        """Whoever is dead now and comes after us is reported dead, up to the second that lives."""
+        """Reports the dead members that follow this one in the ring, up to the second live one."""
         self._catch_up()
         reported = False
         living = 0
@@ -377,7 +376,7 @@ class LocalSession(ClusterSession):
             if reason is not None:
                 self._report(member, reason)
                 reported = True
-            elif liveness.lately_heard(self._file, member):  # else it may have stopped, and looks at nobody
+            elif liveness.lately_heard(self._file, member):  # a late member may be stopped, and then checks no others
                 living += 1
         if reported:
             self._catch_up()
@@ -413,7 +412,7 @@ class LocalSession(ClusterSession):
                 descriptor = -1
             except OSError as error:
                 logger.debug("no descriptor for pid %d: %s", traces.pid, error)
-                return  # the tick still looks at it
+                return  # the tick still checks it
             try:
                 if descriptor >= 0 and liveness.pid_started(traces.pid) == traces.pid_started:
                     await anyio.wait_readable(descriptor)
@@ -445,14 +444,14 @@ class LocalSession(ClusterSession):
             self._wake_one(self._id)
 
     def _wake_one(self, session: bytes) -> None:
-        # A full queue holds wake-ups enough; a peer in another network namespace finds the log by its tick.
+        # A full queue already has wake-ups. A peer in another network namespace reads the log on its tick.
         with contextlib.suppress(OSError):
             self._socket.sendto(b"", _address(session))
 
     # -- compaction ---------------------------------------------------------------------------------------------
 
     def _compact(self) -> None:
-        """The disk space of records that nobody needs is free again, now and then."""
+        """Frees the disk space of the records that all sessions have read, once the log has grown enough."""
         if self._tail.position - max(self._tail_state.snapshot_at, LOG_AT) < self._options.compact_bytes:
             return
         with self._file.try_compaction_lock() as locked:
@@ -463,7 +462,7 @@ class LocalSession(ClusterSession):
             record = self._tail_state.snapshot_record(self._id, position)
             self._file.append(record)
             cursor = Cursor(self._file, position)
-            if not any(body == record for body in cursor):  # the cursor stops behind it
+            if not any(body == record for body in cursor):  # the cursor stops after it
                 raise RecordDamaged("this node's snapshot is not in the log")
             self._file.publish_snapshot(cursor.position - FRAME.size - len(record))
             self._file.discard_before(min(position, self._needed_from()))
@@ -504,7 +503,7 @@ class LocalSession(ClusterSession):
         try:
             for body in self._cursor:
                 event = self._state.apply(body)
-                # Read first, then look at the clock: in time, nothing that we read was discarded already.
+                # Check the deadline after the read: until it passes, no compaction discards our records.
                 self._check()
                 if event is None:
                     continue

@@ -1,4 +1,4 @@
-"""Whether a member lives, judged from outside: its lock, its process, its heartbeat."""
+"""Decides whether another member is alive, from its lock, its process and its heartbeat."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ TICK_S = 1.0  # at most, between two heartbeats
 
 
 def tick_s(timeout_s: float) -> float:
-    """How often a member with that timeout shows a sign of life."""
+    """The heartbeat interval of a member with that timeout."""
     return min(TICK_S, timeout_s / 5)
 
 
 class Traces(NamedTuple):
-    """The notes of a member: where to look whether it lives."""
+    """The notes of a member's join record, which say how to check that it is alive."""
 
     slot: int
     pid: int
-    pid_started: int  # field 22 of /proc/PID/stat: tells a reused pid
+    pid_started: int  # field 22 of /proc/PID/stat, which reveals a reused pid
     pid_space: int  # inode of the pid namespace: a pid means nothing elsewhere
     timeout_ms: int
 
@@ -32,7 +32,7 @@ class Traces(NamedTuple):
 
 
 def pid_space() -> int:
-    """A number that is the same for processes which mean the same by a pid; 0 if that cannot be known."""
+    """Identifies the pid namespace of this process; 0 if it is unknown."""
     try:
         return os.stat("/proc/self/ns/pid").st_ino
     except OSError:
@@ -51,7 +51,7 @@ def pid_started(pid: int) -> int | None:
 
 
 def process_gone(traces: Traces, space: int) -> bool:
-    """Whether the process certainly ended. False when nothing can be said."""
+    """Whether the process has certainly ended. False if that is unknown."""
     if not space or traces.pid_space != space or traces.pid == os.getpid():
         return False
     return pid_started(traces.pid) != traces.pid_started

@@ -15,10 +15,10 @@ TIMEOUT_MS_MAX = 3_600_000
 
 @dataclass(frozen=True, slots=True)
 class LocalOptions:
-    """Where the cluster meets and how long a member may be silent.
+    """The cluster's file, and how long a member may be silent.
 
-    :param enter_timeout_s: how long a join waits for others who join; they need microseconds unless they are stopped.
-    :param compact_bytes: so much log is written between two attempts to give disk space back.
+    :param enter_timeout_s: how long a join waits for other joins, which take microseconds unless they are stopped.
+    :param compact_bytes: the growth of the log between two attempts to free its disk space.
     """
 
     file: str = DEFAULT_FILE

@@ -14,12 +14,12 @@ the next record follows the stump directly. Readers tell a stump from damage, se
 *Liveness.* A session holds an exclusive open-file-description lock on the bytes of its slot. The kernel drops it when
 the process dies, whatever the reason.
 
-*Reset.* Whoever comes first, while no slot is locked, empties the log. Taking a slot and resetting happen under the
-lock of the header, which nobody needs for anything but joining.
+*Reset.* The first session to join while no slot is locked empties the log. Taking a slot and resetting happen under the
+lock of the header, which is only used for joining.
 
-*Compaction.* The log position only grows; the disk space below the newest snapshot and below every reader is given
-back by punching a hole. A reader announces its position in its slot *before* it looks at the snapshot position a second
-time, and the one who compacts publishes the snapshot *before* it looks at the slots; so one of the two notices.
+*Compaction.* The log position only grows. Punching a hole frees the disk space below the newest snapshot and below
+every reader. A reader writes its position to its slot *before* it reads the snapshot position a second time, and the
+compacting member publishes the snapshot *before* it reads the slots, so at least one of them sees the other.
 """
 
 from __future__ import annotations
@@ -68,12 +68,12 @@ class Slot(NamedTuple):
 
 
 class Rendezvous:
-    """FILE, opened. ``close`` gives up the slot and with it the proof that we live."""
+    """The open cluster file. ``close`` unlocks the slot, after which the others consider the session dead."""
 
     def __init__(self, path: str) -> None:
         """Opens or creates FILE, without joining.
 
-        :raises ConfigError: it cannot be opened, or is something else than a file of ours.
+        :raises ConfigError: it cannot be opened, or is not a regular file.
         """
         self.path = path
         self.slot = -1
@@ -117,7 +117,7 @@ class Rendezvous:
 
     @contextlib.contextmanager
     def try_compaction_lock(self) -> Iterator[bool]:
-        """Whether nobody else compacts at this time. Held by a stopped process it costs disk space, nothing else."""
+        """Yields whether the compaction lock was acquired. A stopped process that holds it only costs disk space."""
         got = self._try_lock(SNAPSHOT_AT, SNAPSHOT.size)
         try:
             yield got
@@ -128,7 +128,7 @@ class Rendezvous:
     # -- joining ------------------------------------------------------------------------------------------------
 
     def try_enter(self, session: bytes, beat_ns: int) -> bool:
-        """We hold a slot and the log is ready; False if another one is entering at this moment.
+        """Takes a slot and prepares the log. Returns False if another session is joining at this moment.
 
         :raises ConfigError: FILE is not ours, or damaged.
         :raises ClusterUnavailable: all slots are taken, or FILE was replaced meanwhile.
@@ -151,7 +151,7 @@ class Rendezvous:
             self._unlock(0, 1)
 
     def _check_or_reset(self) -> None:
-        """With the header locked: the header is ours and whole; the log is empty if nobody uses it."""
+        """Checks the header, and empties the log if no session uses it. The caller holds the lock of the header."""
         head = os.pread(self._fd, HEADER.size, 0)
         size = os.fstat(self._fd).st_size
         if head.strip(b"\0"):
@@ -172,7 +172,7 @@ class Rendezvous:
             raise ConfigError(
                 f"cluster file was not made by this cluster driver; name another one: -c local:FILE ({self.path})"
             )
-        # Nobody is there: what it holds is of no use to anybody.
+        # No session uses the file, so its content is obsolete.
         self.token = os.urandom(TOKEN_BYTES)
         os.ftruncate(self._fd, 0)
         os.ftruncate(self._fd, LOG_AT)
@@ -189,7 +189,7 @@ class Rendezvous:
         return not self.token or os.pread(self._fd, HEADER.size, 0) == HEADER.pack(MAGIC, VERSION, self.token)
 
     def touch(self) -> None:
-        """FILE looks recently used, so that cleaners of /tmp leave it alone."""
+        """Updates the file's times, so that cleaners of /tmp leave it alone."""
         os.utime(self._fd)
 
     # -- slots --------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class Rendezvous:
     # -- log ----------------------------------------------------------------------------------------------------
 
     def append(self, body: bytes) -> None:
-        """The record is in the log, whole; its position is somewhere at or after the size before the call.
+        """Appends the whole record. Its position is at or after the size of the file before the call.
 
         :raises ClusterUnavailable: no space; readers skip what was written.
         """
@@ -237,7 +237,7 @@ class Rendezvous:
         os.pwrite(self._fd, SNAPSHOT.pack(position, position ^ ((1 << 64) - 1)), SNAPSHOT_AT)
 
     def discard_before(self, position: int) -> None:
-        """Disk space of the log below ``position`` is free again. Nothing happens where the file system cannot."""
+        """Frees the disk space of the log below ``position``, if the file system can punch holes."""
         length = position - LOG_AT
         if length > 0:
             mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE
