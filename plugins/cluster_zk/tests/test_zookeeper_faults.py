@@ -172,7 +172,7 @@ async def test_expiry(cluster, zookeeper, victim_index):
         members = [await cluster.spawn(kit_node(i)) for i in range(2)]
         await settle(members, b"before")
         victim, other = members[victim_index], members[1 - victim_index]
-        # The victim connects again only when the thief has closed the session. Otherwise it could take it back.
+        # The victim reconnects only after the thief has closed the session, or it could recover the session.
         stolen, handler = threading.Event(), victim.session._client.handler
         connect = handler.create_connection
         handler.create_connection = lambda *args, **options: (stolen.wait(PATIENCE_S), connect(*args, **options))[1]
@@ -196,8 +196,10 @@ async def test_expiry(cluster, zookeeper, victim_index):
 
 @pytest.mark.anyio
 async def test_event_loop_that_hangs(cluster):
-    """A member whose event loop waits for a dead disk is seen to leave, whatever its other threads keep alive; and it
-    knows that when it goes on."""
+    """A member whose event loop waits for a dead disk leaves, although its other threads run.
+
+    It detects that when it resumes.
+    """
     async with cluster as cluster:
         other = await cluster.spawn(kit_node(0))
         victim = await cluster.spawn_killable(kit_node(1))
@@ -236,9 +238,9 @@ async def test_silent_server(own_server):
 
 @pytest.mark.anyio
 async def test_server_without_a_leader(tmp_path):
-    """What a server says that has lost the others proves nothing: they may have counted its clients out.
+    """The answers of a partitioned server prove nothing, because the others may have expired its clients.
 
-    It goes on answering for ten ticks here, which are two seconds.
+    Here it keeps answering for ten ticks, which are two seconds.
     """
     with ExitStack() as stack:
         servers = await anyio.to_thread.run_sync(services.start_zookeeper_ensemble, tmp_path, stack)
@@ -264,7 +266,7 @@ async def test_server_without_a_leader(tmp_path):
 
 @pytest.mark.anyio
 async def test_collection(zookeeper, root, client):
-    """What everybody has read is removed from the ensemble, and later joiners have the right view."""
+    """Entries that all members have read are removed from the ensemble, and later joiners have the right view."""
     driver = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), root, 4.0, collect_interval=20))
     async with anyio.create_task_group() as tasks:
         members = await start_members(tasks, 3, lambda: driver)
@@ -320,7 +322,7 @@ async def test_foreign_entry(cluster, root, client):
 
 @pytest.mark.anyio
 async def test_digest(zookeeper, root, client):
-    """With auth= nobody else can touch the cluster, and who has another password is told so."""
+    """With auth= other users cannot access the cluster, and a wrong password gets an error."""
     mine = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 10.0, auth="me:secret"))
     other = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 10.0, auth="me:guess"))
     async with anyio.create_task_group() as tasks:
@@ -346,7 +348,7 @@ class OtherDigests(services.ZookeeperServer):
 
 @pytest.mark.anyio
 async def test_digest_of_another_kind(tmp_path):
-    """Whatever the ensemble makes of passwords, what we create is ours, and nobody else's."""
+    """With any digest algorithm of the ensemble, only the creator can access the cluster's znodes."""
     with ExitStack() as stack:
         server = OtherDigests(tmp_path / "zookeeper", *services.hold_ports(1, stack))
         await anyio.to_thread.run_sync(services.start_all, [server], stack)
@@ -365,7 +367,7 @@ async def test_digest_of_another_kind(tmp_path):
 
 @pytest.mark.anyio
 async def test_server_not_verified(tmp_path):
-    """With ``verify=0`` the server may be anybody; the connection is encrypted all the same."""
+    """With ``verify=0`` any server certificate is accepted, and the connection is still encrypted."""
     authority, stranger = Authority(tmp_path / "authority"), Authority(tmp_path / "stranger")
     cert, key = authority.issue("sheep")
     with ExitStack() as stack:

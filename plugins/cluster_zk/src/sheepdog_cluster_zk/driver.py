@@ -1,16 +1,17 @@
 """Sessions on ZooKeeper.
 
-The total order is ``ROOT/queue``: persistent sequential znodes, one record each (see ``sheepdog.api.GroupState``). Who
-lives is ``ROOT/member``: ephemeral znodes, named by identity, which also makes an identity unique. A vanished member
-znode is turned into a leave record by the oldest of the living; the next oldest follow after a moment, in case that one
-hangs. ``ROOT/state`` is a snapshot of the membership; what lies before it and was read by everybody is removed.
+The total order is ``ROOT/queue``: persistent sequential znodes, one record each (see ``sheepdog.api.GroupState``). The
+live members are in ``ROOT/member``: ephemeral znodes that are named by identity, which also makes identities unique.
+When a member znode disappears, the oldest live member appends a leave record. The next oldest do so after a delay, in
+case it hangs. ``ROOT/state`` is a snapshot of the membership. Earlier entries are removed once all members have read
+them.
 
-A snapshot is safe to load, because the joiner creates its member znode first, at no position: a newer snapshot is
-written after that, and the one who wrote it sees the znode and removes nothing.
+A joining node can safely load a snapshot, because it first creates its member znode, without a position. A member that
+writes a newer snapshot after that sees the znode, and removes nothing.
 
-Kazoo's threads only post to the mailbox; every wait is on the event loop. Its session outlives a stopped event loop,
-and it learns of an expiry only when it reaches a server again. So ``alive`` trusts neither: it is a clock that moves on
-only with signs of life that the ensemble certainly knows of, see ``beat``.
+Kazoo's threads only post to the mailbox, and every wait is on the event loop. Kazoo keeps its session alive while the
+event loop is blocked, and only learns of an expiry when it reaches a server again. So ``alive`` does not rely on kazoo.
+It uses a deadline that only advances with heartbeats that the ensemble has certainly received, see ``beat``.
 """
 
 from __future__ import annotations
@@ -66,16 +67,16 @@ logger = logging.getLogger(__name__)
 ATTEMPT = 0.25  # of the session time, for one attempt to connect to one server
 ATTEMPT_S_MIN = 1.0  # a busy server needs a moment
 FETCH_BATCH = 32  # requests in flight while reading the queue
-RANK_DELAY_S = 0.3  # by which each next oldest member is slower to report a death
-BEATS = 8  # per session time
-BEATS_UNTOLD = 2  # of the last ones, which the leader need not have heard of; see beat()
-GUARD_INTERVAL_S = 5.0  # between two looks at the members without a reason
+RANK_DELAY_S = 0.3  # each younger member waits this much longer to report a death
+BEATS = 8  # heartbeats per session time
+BEATS_UNTOLD = 2  # the latest heartbeats, which the leader may not know of yet; see beat()
+GUARD_INTERVAL_S = 5.0  # between periodic checks of the member znodes
 RETRY_DELAY_S = 0.05
 DELETE_BATCH = 100
 
 
 class ZookeeperDriver(ServiceDriver):
-    """The cluster below one path of an ensemble."""
+    """Connects a node to the cluster below one path of an ensemble."""
 
     name = "zookeeper"
     expels = True
@@ -95,7 +96,7 @@ def detection_s(session_s: float) -> float:
 
 
 class ZookeeperSession(ServiceSession):
-    """One member; one ZooKeeper session, never a second one."""
+    """The session of one member. It has a single ZooKeeper session, and ends with it."""
 
     def __init__(self, options: ZookeeperOptions, me: Node, ended: set[bytes]) -> None:
         super().__init__(me, f"zookeeper {options.hosts}", options.timeout_s, ended)
@@ -128,7 +129,7 @@ class ZookeeperSession(ServiceSession):
     # -- kazoo --------------------------------------------------------------------------------------------------
 
     async def _call(self, start: Callable[[], Any]) -> Any:  # Any: kazoo is not typed
-        """The result of an asynchronous kazoo call. Cancelled, the call still goes on."""
+        """The result of an asynchronous kazoo call. After a cancellation the call continues."""
         result = start()
         done = anyio.Event()
         result.rawlink(lambda _: self.mailbox.post(done.set))
@@ -158,7 +159,7 @@ class ZookeeperSession(ServiceSession):
     def _listen(self, state: str) -> None:
         """Runs in kazoo's thread."""
         if state == KazooState.LOST:
-            self._over = True  # alive() must know before the loop comes to it
+            self._over = True  # alive() must know before the event loop handles the post
             self.mailbox.post(self._lost_session)
         elif state == KazooState.CONNECTED:
             self.mailbox.post(self._connected.set)
@@ -197,8 +198,8 @@ class ZookeeperSession(ServiceSession):
         tasks.start_soon(self.guard)
 
     async def _open(self) -> None:
-        """Connected; our identity is ours; the state is that of some moment in the past, from which to follow."""
-        context = tls_context(self._options)  # before kazoo, whose thread would die of a bad file without a word
+        """Connects, claims this node's identity, and loads the snapshot from which to follow the queue."""
+        context = tls_context(self._options)  # first, because a bad file would silently end kazoo's thread
         self._client.add_listener(self._listen)
         adjust_connection(self._client, self._granted, lambda: max(ATTEMPT_S_MIN, self.session_s * ATTEMPT))
         self._client.start_async()
@@ -221,7 +222,7 @@ class ZookeeperSession(ServiceSession):
         )
 
     async def _claim_identity(self) -> None:
-        """The ephemeral znode of our identity is ours.
+        """Creates the ephemeral znode of this node's identity.
 
         :raises ConfigError: another session has it.
         """
@@ -248,7 +249,7 @@ class ZookeeperSession(ServiceSession):
         self.contact(asked_s)
 
     async def _load(self) -> None:
-        """The state is that of ``ROOT/state``."""
+        """Loads the state from ``ROOT/state``."""
         self.state = GroupState()
         self._position = 0
         with contextlib.suppress(NoNodeError):
@@ -294,7 +295,7 @@ class ZookeeperSession(ServiceSession):
         await self._insist(self._client.create_async, f"{self._queue_path}/", record, sequence=True)
 
     async def follow(self) -> None:
-        """Everything in the queue is taken, in order, until the session is lost."""
+        """Processes the entries of the queue in order, until the session is lost."""
         try:
             while True:
                 self._queue_dirty = anyio.Event()
@@ -313,7 +314,7 @@ class ZookeeperSession(ServiceSession):
             self.lose(str(error) or type(error).__name__)
 
     async def _read(self, names: list[str]) -> None:
-        """The entries took effect. They are asked for together and taken in order."""
+        """Fetches these entries in parallel, and processes them in order."""
         results = [self._client.get_async(f"{self._queue_path}/{name}") for name in names]
         for name, result in zip(names, results, strict=True):
             try:
@@ -324,7 +325,7 @@ class ZookeeperSession(ServiceSession):
             event = await self.take(content)
             self._position = int(name) + 1
             if isinstance(event, Joined):
-                self._members_dirty.set()  # it may have died before we knew that it was there
+                self._members_dirty.set()  # the new member may have died before its join was read
 
     async def _content(self, path: str, result: Any) -> bytes:  # Any: kazoo is not typed
         try:
@@ -333,7 +334,7 @@ class ZookeeperSession(ServiceSession):
             content, _ = await self._insist(self._client.get_async, path)
         return bytes(content)
 
-    # -- who lives ----------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------
 
     def alive(self) -> bool:
         return not self._over and super().alive()
@@ -341,10 +342,11 @@ class ZookeeperSession(ServiceSession):
     async def beat(self) -> None:
         """Writes our position to our member znode, several times per session time.
 
-        A server that has lost its leader answers what it knows by itself for another tickTime x syncLimit, while the
-        leader counts its clients out; a write is answered only when leader and majority took part. That write does not
-        prolong the session: the leader learns from its servers, each half tick, whose clients they heard. A session
-        has two ticks at least; so the write shows that the leader knows what we said a quarter of the session before.
+        A server that has lost its leader keeps answering locally for tickTime x syncLimit, while the leader expires its
+        clients. A write, however, is only answered once the leader and a majority have it. That write does not itself
+        extend the session: the servers report their active clients to the leader every half tick. A session lasts at
+        least two ticks, so the write proves that the leader knows of our heartbeat from a quarter of the session time
+        earlier.
         """
         interval_s = self.session_s / BEATS
         heard_s = deque([self._contact_s], maxlen=BEATS_UNTOLD + 1)
@@ -372,7 +374,7 @@ class ZookeeperSession(ServiceSession):
             await anyio.sleep(max(0.0, interval_s - (time.monotonic() - asked_s)))
 
     async def guard(self) -> None:
-        """Every death is reported: at once by the oldest of the living, by the others if that one does not."""
+        """Reports dead members. The oldest live member does so at once, and the others after a delay."""
         missing_since_s: dict[bytes, float] = {}
         try:
             while True:
@@ -390,7 +392,7 @@ class ZookeeperSession(ServiceSession):
                     if now_s - missing_since_s[member.session] >= rank * RANK_DELAY_S:
                         logger.info("%s is dead: its zookeeper session is gone", member.node.id.text)
                         await self.append(GroupState.leave_record(member.session))
-                        missing_since_s[member.session] = time.monotonic() + 1.0  # not again while it is on its way
+                        missing_since_s[member.session] = time.monotonic() + 1.0  # no repeat while it is in flight
                 with anyio.move_on_after(RANK_DELAY_S / 3 if dead else GUARD_INTERVAL_S):
                     await self._members_dirty.wait()
         except SessionLost:
@@ -399,25 +401,25 @@ class ZookeeperSession(ServiceSession):
             logger.error("zookeeper members of %s cannot be watched: %r", self._options.root, error)
             self.lose(str(error) or type(error).__name__)
 
-    # -- collecting what everybody has read ---------------------------------------------------------------------
+    # -- removing entries that all members have read ------------------------------------------------------------
 
     def _is_oldest(self) -> bool:
         return next(iter(self.state.members), None) == self.id
 
     async def _collect(self) -> None:
-        """The snapshot is that of our position; queue entries before it that every member has read are gone."""
+        """Stores a snapshot at this position, and removes the earlier queue entries that every member has read."""
         position = self._position
         record = self.state.snapshot_record(self.id, position)
         try:
             try:
                 content, stat = await self._insist(self._client.get_async, self._state_path)
                 if GroupState.from_snapshot(content)[1] < position:
-                    # another one that thinks it is the oldest must not be overwritten
+                    # The version check protects the snapshot of another member that considers itself the oldest.
                     await self._insist(self._client.set_async, self._state_path, record, stat.version)
             except NoNodeError:
                 await self._insist(self._client.create_async, self._state_path, record)
             self._state_at = position
-            # after the snapshot: whoever joins from now on and is not listed yet finds the new one
+            # List the members after writing the snapshot, so that a joining node that is not listed loads it.
             needed = position
             for name in await self._insist(self._client.get_children_async, self._member_root):
                 with contextlib.suppress(NoNodeError):
@@ -460,7 +462,7 @@ def member_name(node: Node) -> str:
 
 
 def _member_fields(content: bytes) -> tuple[bytes, int]:
-    """Session and position of a member znode; a foreign one is somebody's, at no position."""
+    """The session and position in a member znode. A foreign znode has an unknown session and no position."""
     try:
         _, session, position = cbor2.loads(content)
         return bytes(session), int(position)

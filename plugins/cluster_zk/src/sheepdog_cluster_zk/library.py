@@ -16,7 +16,7 @@ def adjust_connection(client: Any, granted: Callable[[float], None], attempt_s: 
     returns. And kazoo waits a whole session time for a server that does not answer, be it switched off or just
     starting. By then the session is over, although the next server, or the next attempt, would have answered at once.
 
-    :param granted: is told the session time in seconds after each connect, in kazoo's thread.
+    :param granted: receives the session time in seconds after each connect, in kazoo's thread.
     :param attempt_s: how long to wait for one server while connecting.
     """
     connection, handler = client._connection, client.handler

@@ -18,12 +18,12 @@ USAGE = f"use HOST:PORT[,HOST:PORT...][/CLUSTERID], then KEY=VALUE for any of {'
 
 @dataclass(frozen=True, slots=True)
 class ZookeeperOptions:
-    """Where the ensemble is, and how we show who we are.
+    """The servers of the ensemble, and the credentials for it.
 
     :param servers: ``host:port`` each.
     :param root: path under which everything of the cluster lives.
     :param timeout_s: session time that we ask for; the ensemble may grant less or more.
-    :param auth: ``user:password`` of the digest scheme; then nobody else can touch what we create.
+    :param auth: ``user:password`` of the digest scheme. Other users then cannot access the cluster's znodes.
     :param tls: the connection is encrypted.
     """
 
@@ -37,7 +37,7 @@ class ZookeeperOptions:
     key: str | None = None
     verify: bool = True
     collect_interval: int = 100
-    """Entries of the queue between two removals of what everybody has read."""
+    """The number of queue entries between two removals of those that all members have read."""
     connect_timeout_s: float = 10.0
     """How long a join tries to reach the ensemble."""
 
@@ -49,8 +49,8 @@ class ZookeeperOptions:
     def parse(cls, text: str) -> ZookeeperOptions:
         """The options that ``text`` states.
 
-        :raises ConfigError: no server or a bad one, a path that cannot be, a bad timeout, an unknown key, options that
-            need others, or an unreadable auth file.
+        :raises ConfigError: no server or a bad one, an invalid path, a bad timeout, an unknown key, options that need
+            others, or an unreadable auth file.
         """
         servers: list[str] = []
         root = DEFAULT_ROOT
@@ -94,7 +94,7 @@ class ZookeeperOptions:
 
 
 def _server(text: str) -> str:
-    """With its port."""
+    """The server's address, with the default port if it has none."""
     has_port = ":" in text.rpartition("]")[2]
     host, _, port = (text if has_port else f"{text}:{DEFAULT_PORT}").rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")

@@ -1,7 +1,7 @@
-"""Ends a session whose event loop stands still, which the client library's own threads would keep alive for ever.
+"""Ends a session whose event loop is blocked, which the client library's own threads would keep alive for ever.
 
-The loop hangs when something on it waits for a disk in the kernel. The others must see such a member leave as they see
-a stopped process leave: after the session time.
+The loop blocks when code on it waits for a disk in the kernel. The others must see such a member leave after the
+session time, like a stopped process.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from collections.abc import Callable
 
 import anyio
 
-LOOKS = 8  # within the session time
+LOOKS = 8  # checks per session time
 
 
 class Pulse:
-    """Of one session."""
+    """The watchdog of one session's event loop."""
 
     def __init__(self, limit_s: Callable[[], float], silent: Callable[[], None]) -> None:
         """
-        :param limit_s: how long the loop may stand still.
-        :param silent: called on a thread when it stood still for longer.
+        :param limit_s: how long the loop may be blocked.
+        :param silent: called on another thread when it was blocked for longer.
         """
         self._limit_s = limit_s
         self._silent = silent

@@ -1,4 +1,4 @@
-"""What kazoo does not tell about encrypted connections: files that cannot be used, and why a handshake failed."""
+"""Diagnoses the TLS errors that kazoo does not report: unusable certificate files, and failed handshakes."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from sheepdog.api import ConfigError
 from sheepdog_cluster_zk.options import ZookeeperOptions
 
 TRY_S = 2.0
-REFUSAL_S = 0.5  # with TLS 1.3 a server says only after the handshake that it does not want our certificate
+REFUSAL_S = 0.5  # with TLS 1.3 a server rejects a client certificate only after the handshake
 
 
 def tls_context(options: ZookeeperOptions) -> ssl.SSLContext | None:
-    """As kazoo makes it for every connection; None without ``tls=1``.
+    """The context that kazoo would create for a connection; None without ``tls=1``.
 
     :raises ConfigError: a file cannot be used.
     """
@@ -29,14 +29,14 @@ def tls_context(options: ZookeeperOptions) -> ssl.SSLContext | None:
             context.load_verify_locations(options.ca)
         if options.cert:
             context.load_cert_chain(options.cert, options.key)
-    except OSError as error:  # also of a file without a certificate
+    except OSError as error:  # also raised for a file without a certificate
         files = ", ".join(filter(None, (options.ca, options.cert, options.key)))
         raise ConfigError(f"cannot use the certificate files for zookeeper ({files}): {error}") from error
     return context
 
 
 def handshake_failure(options: ZookeeperOptions, context: ssl.SSLContext) -> str:
-    """Why the first server that can be reached and the two of us do not agree, for the end of a message. Blocks."""
+    """The error of the first server whose TLS handshake fails, for the end of a message. Blocks."""
     for server in options.servers:
         host, _, port = server.rpartition(":")
         host = host.strip("[]")
