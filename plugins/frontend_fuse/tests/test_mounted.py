@@ -277,7 +277,7 @@ def test_an_ordinary_user(cluster, places):
     os.chown(place, USER, USER)
     for above in [place.parent, *place.parent.parents][:-2]:
         above.chmod(above.stat().st_mode | 0o011)
-    # /dev/fuse is for everybody where udev has made it. Python may be in root's home, which he has to read.
+    # /dev/fuse is open to all users where udev has made it. The user must be able to read a Python in root's home.
     script = f"""
         mknod -m 666 {places}/device c 10 229 && mount --bind {places}/device /dev/fuse &&
         exec setpriv --reuid {USER} --regid {USER} --clear-groups --inh-caps +dac_read_search \

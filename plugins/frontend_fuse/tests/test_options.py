@@ -10,7 +10,7 @@ from sheepdog_frontend_fuse.options import Options, parse
 
 
 def test_nothing():
-    """Without options everything belongs to whoever mounts, and volumes are for him alone."""
+    """Without options the mounting user owns all files, and only that user can access volumes."""
     assert parse("") == Options(uid=os.getuid(), gid=os.getgid(), umask=0o077)
 
 

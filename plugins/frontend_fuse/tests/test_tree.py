@@ -134,7 +134,7 @@ def test_a_disk_keeps_its_size(tree):
 
 
 def test_a_new_volume_grows(tree, volumes):
-    """Whoever makes a file writes a volume of any length; afterwards it is a disk."""
+    """A newly created volume grows with what is written, and has a fixed size once it is closed."""
     data = os.urandom(9 * MiB + 5)
     handle = tree.create("volume/new")
     for at in range(0, len(data), 100_000):
@@ -220,7 +220,7 @@ def test_deleting_waits_for_a_late_close(tree, monkeypatch):
 
 
 def test_deleting(tree, volumes, monkeypatch):
-    """What is open stays, whoever asks."""
+    """An open volume cannot be deleted."""
     monkeypatch.setattr("sheepdog_frontend_fuse.tree.CLOSE_S", 0.1)
     handle = tree.open("volume/alpha", os.O_RDONLY)
     with pytest.raises(VdiLocked) as error:

@@ -9,9 +9,9 @@ SHEEPDOG_API = (1, 1)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """A file system that is not mounted yet; ``options`` as mount(8) takes them behind ``-o``.
+    """A file system that is not mounted yet. ``options`` is what mount(8) takes after ``-o``.
 
-    :raises ConfigError: the options make no sense.
+    :raises ConfigError: the options are invalid.
     """
     # Imported late: listing plugins must not pay for libfuse.
     from sheepdog_frontend_fuse.frontend import FuseFrontEnd

@@ -1,4 +1,4 @@
-"""The error number that programs get for what the cluster says."""
+"""Maps the cluster's errors to error numbers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sheepdog.api import (
     VdiNotFound,
 )
 
-# A holder is out of memory; all numbers of volumes are in use; the certificate does not permit it.
+# A replica node is out of memory; all vids are in use; the certificate does not permit the request.
 _RESULTS = {0x12: errno.ENOMEM, 0x13: errno.ENOSPC, 0xD0: errno.EACCES}
 
 _CLASSES: tuple[tuple[type[SheepdogError], int], ...] = (
@@ -42,7 +42,7 @@ def refusal(number: int) -> OSError:
 
 
 def errno_of(error: SheepdogError) -> int:
-    """EIO only for what is one."""
+    """The error number for this error; EIO only if no more specific one applies."""
     for kind, number in _CLASSES:
         if isinstance(error, kind):
             return number

@@ -1,4 +1,4 @@
-"""The front end: a mounted directory, served by libfuse until somebody unmounts it."""
+"""The front end: a mounted directory, served by libfuse until it is unmounted."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
 """Open files.
 
-A volume is a disk with a file's manners. It keeps its size when it is written to, and grows when it is truncated to a
-larger one. Only while it is new, that is for whoever made the file by opening it and until he closes it, does it grow
-with what is written.
+A volume behaves like a disk: writes do not change its size, and truncating it to a larger size makes it grow. Only a
+new volume grows with what is written, through the handle that created the file and until that is closed.
 
-A shell's ``>``, ``dd`` and ``cp`` open the file to be emptied. That alone costs nothing of what is on the disk; but
-what such a copy leaves out, because it was a hole, reads as zeros afterwards, as it would in a file.
+A shell's ``>``, ``dd`` and ``cp`` open the file with ``O_TRUNC``. That alone erases nothing on the volume. But the
+ranges that such a copy skips as holes read as zeros afterwards, as they would in a file.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from sheepdog.api import RemoteVolume, RemoteVolumes, VolumeInfo
 from sheepdog_frontend_fuse.errnos import refusal
 
 MiB = 1024 * 1024
-TAIL_BYTES = 4 * MiB  # a new volume grows by so much at once
+TAIL_BYTES = 4 * MiB  # a new volume grows in steps of this size
 
 KEEP_SIZE = 0x01  # of fallocate(2)
 PUNCH_HOLE = 0x02
@@ -26,31 +25,31 @@ ZERO_RANGE = 0x10
 
 
 class Handle:
-    """An open file; this one has nothing in it and takes nothing."""
+    """An open file. This base class is empty and refuses writes."""
 
     cached = False
-    """The kernel may keep what was read."""
+    """Whether the kernel may cache what was read."""
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
-        """Bytes read; fewer than there is room for at the end of the file alone."""
+        """Returns the number of bytes read, which is less than the buffer's size only at the end of the file."""
         return 0
 
     def write(self, data: memoryview, offset: int) -> None:
-        """All of it is written."""
+        """Writes all of the data."""
         raise refusal(errno.EBADF)
 
     def size(self) -> int:
-        """As far as it can be read."""
+        """The size of the file in bytes."""
         return 0
 
     def truncate(self, size: int) -> None:
-        """Status files and orders are as long as they are: a shell's ``>`` does nothing."""
+        """Does nothing for status and control files, so that a shell's ``>`` works on them."""
 
     def flush(self) -> None:
-        """Nothing that was written waits here."""
+        """Passes buffered writes to the cluster."""
 
     def sync(self) -> None:
-        """What was written is on stable storage."""
+        """Makes all writes durable."""
 
     def allocate(self, mode: int, offset: int, length: int) -> None:
         """fallocate(2)."""
@@ -63,11 +62,11 @@ class Handle:
         return offset if data else self.size()
 
     def close(self) -> None:
-        """Nobody uses it any more."""
+        """Releases the file after its last use."""
 
 
 class Text(Handle):
-    """A text as of the opening. Where it can be written to, each write is an order of its own."""
+    """A status or control file, with its text as of the open. Each write to a control file is one command."""
 
     def __init__(self, text: bytes, order: Callable[[str], None] | None = None) -> None:
         self._text = text
@@ -107,7 +106,7 @@ class VolumeFile(Handle):
         self._volume: RemoteVolume = volumes.open(info.name, snapshot=snapshot, read_only=read_only)
         self._new = new
         self._written = 0 if emptied else -1  # up to where an emptied file has been written
-        self._tail = bytearray()  # of a new volume: what has been appended, until it is stored
+        self._tail = bytearray()  # data appended to a new volume and not stored yet
         self._tail_end = 0
         self._lock = threading.RLock()  # for the three above
 
@@ -117,7 +116,7 @@ class VolumeFile(Handle):
     def read_into(self, buffer: memoryview, offset: int) -> int:
         self.flush()
         if offset + len(buffer) > self._volume.size_bytes:
-            self._volume.refresh()  # somebody may have made it larger
+            self._volume.refresh()  # another client may have resized it
         count = max(0, min(len(buffer), self._volume.size_bytes - offset))
         if count:
             self._volume.read_into(offset, buffer[:count])
@@ -143,7 +142,7 @@ class VolumeFile(Handle):
                 self._written = max(self._written, end)
 
     def _have(self, end: int) -> None:
-        """:raises OSError: the volume ends before."""
+        """:raises OSError: the volume ends before ``end``."""
         if end > self._volume.size_bytes:
             self._volume.refresh()
             if end > self._volume.size_bytes:
@@ -211,7 +210,7 @@ class VolumeFile(Handle):
                 self._volume.write_zeroes(offset, count, may_free=bool(mode & PUNCH_HOLE))
             return
         if offset < now and any(not allocated for _, allocated in self._volume.extents(offset, min(end, now) - offset)):
-            super().allocate(mode, offset, length)  # space for holes is had by writing zeros, which others may overtake
+            super().allocate(mode, offset, length)  # filling holes with zeros could race with other writers
         if end > now and not mode & KEEP_SIZE:
             self._grow(end)
             self._volume.write_zeroes(now, end - now, may_free=False)

@@ -1,7 +1,7 @@
-"""Between libfuse and the tree: paths and buffers in, error numbers out.
+"""The adapter between libfuse and the tree, which turns errors into error numbers.
 
-mfusepy copies data into Python and back, and knows no ``lseek``. Here data goes between the kernel's buffer and the
-socket without a copy.
+mfusepy copies data into Python and back, and has no ``lseek``. This module passes data between the kernel's buffer and
+the socket without a copy.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 SEEK_DATA = 3
 BLOCK_BYTES = 4096
-PIECE_BYTES = 1 << 20  # programs read and write so much at once where they have no size of their own
+PIECE_BYTES = 1 << 20  # the I/O size for programs that have no preference of their own
 THREADS_MAX = 10
 
 _Class = TypeVar("_Class")
@@ -64,7 +64,7 @@ def _with_errnos(operations: type[_Class]) -> type[_Class]:
 
 @_with_errnos
 class _Operations:
-    """What libfuse asks, by path or by the number of an open file."""
+    """The operations that libfuse calls, by path or by the number of an open file."""
 
     use_ns = True
 
@@ -78,7 +78,7 @@ class _Operations:
     def init_with_config(self, conn_info: Any, config_3: Any) -> None:  # Any: structures of libfuse
         self._started()
 
-    def getattr(self, path: str, fh: Any = None) -> dict[str, Any]:  # Any: of each attribute its own
+    def getattr(self, path: str, fh: Any = None) -> dict[str, Any]:  # Any: each attribute has its own type
         found = self._tree.attributes(path[1:])
         size = found.size
         if fh is not None and fh.fh in self.handles:
@@ -196,9 +196,9 @@ def _memory(pointer: Any, size: int) -> memoryview:  # Any: a pointer to bytes
 
 
 def run(context: OutsideContext, options: Options) -> None:
-    """Mounts, serves, and returns once that is unmounted.
+    """Mounts the file system and serves it until it is unmounted.
 
-    :raises ConfigError: it cannot be mounted; libfuse has said why on stderr.
+    :raises ConfigError: it cannot be mounted; libfuse has printed the reason on stderr.
     """
     operations = _Operations(Tree(context, options), options, context.started)
     handed_on: dict[str, bool | int] = dict.fromkeys(options.handed_on, True)

@@ -16,14 +16,14 @@ _ESCAPED = re.compile(r"%(2[Ff5]|2[Ee])")
 
 
 def file_name(name: str) -> str:
-    """The name as one of a file."""
+    """Escapes a volume name for use as a file name."""
     if name in (".", ".."):
         return name.replace(".", "%2E")
     return _ESCAPED.sub(r"%25\1", name).replace("/", "%2F")
 
 
 def volume_name(file: str) -> str:
-    """What ``file_name`` was made of."""
+    """The inverse of ``file_name``."""
     return _ESCAPED.sub(lambda found: chr(int(found[1], 16)), file)
 
 

@@ -1,4 +1,4 @@
-"""What may stand behind ``-o``: our own options, those of the kernel, and the words that only /etc/fstab needs."""
+"""Parses the options after ``-o``: our own, those of the kernel, and those that only /etc/fstab needs."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from sheepdog.api import ConfigError, split_options
 
 PATIENCE_S = 60.0
 
-# The kernel's or libfuse's, handed on as they are.
+# Options of the kernel or libfuse, which are passed on unchanged.
 _HANDED_ON = ("allow_other", "allow_root", "auto_unmount", "dev", "nodev", "suid", "nosuid", "exec", "noexec", "atime",
               "noatime", "relatime", "norelatime", "diratime", "nodiratime", "strictatime", "sync", "async", "dirsync",
               "nosymfollow")  # fmt: skip
-# For mount(8) and systemd; nothing is left to do when we are told.
+# Options for mount(8) and systemd, which are ignored here.
 _FSTAB = ("defaults", "auto", "noauto", "nofail", "_netdev", "user", "nouser", "users", "owner", "group", "silent",
           "loud", "rw")  # fmt: skip
 _OWN = ("ro", "uid", "gid", "umask", "timeout", "pagecache", "debug")
@@ -28,10 +28,10 @@ _OWN = ("ro", "uid", "gid", "umask", "timeout", "pagecache", "debug")
 class Options:
     """How to mount.
 
-    :param uid: who owns everything, as ``gid``.
-    :param umask: taken from the permissions of volumes.
-    :param timeout_s: for so long requests wait until some sheep answers.
-    :param page_cache: the kernel may keep what volumes held.
+    :param uid: the owner of all files; ``gid`` is their group.
+    :param umask: removed from the permissions of volumes.
+    :param timeout_s: how long a request waits for a sheep to answer.
+    :param page_cache: the kernel may cache volume data.
     :param handed_on: for libfuse.
     """
 
@@ -48,7 +48,7 @@ class Options:
 def parse(text: str) -> Options:
     """The options, separated by commas.
 
-    :raises ConfigError: one is unknown, or its value makes no sense.
+    :raises ConfigError: an option is unknown, or its value is invalid.
     """
     chosen: dict[str, Any] = {}  # Any: each attribute has its own type
     handed_on: list[str] = []

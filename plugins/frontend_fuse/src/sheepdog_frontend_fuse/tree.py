@@ -1,4 +1,4 @@
-"""What the file system shows: directories and files with a rule each, found by their path.
+"""The directories and files of the file system, by their paths.
 
 ================== =====================================================================================
 cluster/info       what ``dog cluster info`` prints; so ``node/list``, ``node/info``, ``vdi/list``
@@ -27,7 +27,7 @@ from sheepdog_frontend_fuse.handles import Handle, Text, VolumeFile
 from sheepdog_frontend_fuse.names import file_name, find_snapshot, snapshot_file, volume_name
 from sheepdog_frontend_fuse.options import Options
 
-FRESH_S = 1.0  # for so long a text or a listing serves the questions that follow it
+FRESH_S = 1.0  # how long a report or a listing is cached
 CLOSE_S = 2.0  # the kernel reports a close only after close(2) has returned, usually within milliseconds
 RETRY_S = 0.05
 HTTP_VOLUME_BYTES = 1 << 54  # accounts and buckets of the HTTP service are hyper volumes of the largest size
@@ -43,7 +43,7 @@ REPORTS = {
 
 @dataclass(frozen=True, slots=True)
 class Attributes:
-    """What stat(2) tells of a file."""
+    """The attributes that stat(2) reports."""
 
     mode: int
     size: int = 0
@@ -60,7 +60,7 @@ class Tree:
         self._options = options
         self._page_cache = options.page_cache
         self._object_cache = False
-        self._shown: dict[str, bool] = {}  # by name: what vdi/mount and vdi/unmount were told
+        self._shown: dict[str, bool] = {}  # by name: the visibility set through vdi/mount and vdi/unmount
         self._since = time.time()
         self._texts: dict[str, tuple[float, bytes]] = {}
         self._listed: dict[str, tuple[float, VolumeSummary]] = {}  # by path
@@ -72,7 +72,7 @@ class Tree:
             "config/sheep_info": (lambda: f"{self._volumes.address}\n", self._set_sheep),
         }
 
-    # ---- looking
+    # ---- lookups
 
     def names(self, path: str) -> Sequence[str]:
         """What is in a directory."""
@@ -123,7 +123,7 @@ class Tree:
         return summary
 
     def _visible(self, info: VolumeInfo) -> bool:
-        """The volumes of the HTTP service are no disks, and a write or an ``rm`` would destroy its objects."""
+        """Hides the volumes of the HTTP service by default, because a write or an ``rm`` would destroy its objects."""
         return self._shown.get(info.name, info.size_bytes != HTTP_VOLUME_BYTES and info.name != HTTP_USERS)
 
     def _text(self, path: str) -> bytes:
@@ -137,10 +137,10 @@ class Tree:
         """Bytes of storage, and how many of them are free."""
         return self._volumes.space()
 
-    # ---- working
+    # ---- operations on files
 
     def open(self, path: str, flags: int) -> Handle:
-        """:raises OSError: there is no such file, or it cannot be opened so."""
+        """:raises OSError: there is no such file, or it cannot be opened with these flags."""
         writes = flags & os.O_ACCMODE != os.O_RDONLY
         if path in REPORTS:
             if writes:
@@ -152,12 +152,12 @@ class Tree:
         info = self._find(path).info
         if writes and info.snapshot:
             raise refusal(errno.EROFS)
-        new = writes and not info.size_bytes  # nobody has a disk there yet
+        new = writes and not info.size_bytes  # an empty volume counts as new
         emptied = writes and not new and bool(flags & os.O_TRUNC)
         return VolumeFile(self._volumes, info, read_only=not writes, new=new, emptied=emptied, cached=self._page_cache)
 
     def create(self, path: str) -> Handle:
-        """A new volume, open and without any size."""
+        """Creates an empty volume and opens it."""
         directory, _, name = path.partition("/")
         if directory != "volume" or not name:
             raise refusal(errno.EPERM)
@@ -168,7 +168,7 @@ class Tree:
         return VolumeFile(self._volumes, info, read_only=False, new=True, emptied=False, cached=self._page_cache)
 
     def truncate(self, path: str, size: int) -> None:
-        """As ``Handle.truncate`` of the file that is not open."""
+        """Like ``Handle.truncate``, for a file that is not open."""
         handle = self.open(path, os.O_WRONLY)
         try:
             handle.truncate(size)
@@ -194,7 +194,7 @@ class Tree:
         if not info.snapshot:
             self._shown.pop(info.name, None)
 
-    # ---- orders
+    # ---- control files
 
     def _show(self, name: str) -> None:
         self._known(name)

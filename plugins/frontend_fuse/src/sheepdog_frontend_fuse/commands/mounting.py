@@ -1,4 +1,4 @@
-"""Mounts a cluster: finds out first what could be wrong, then leaves a process that serves the directory.
+"""Mounts a cluster: checks the mount point and the cluster, and then forks a process that serves the directory.
 
 ``dog mount`` and ``sheepfs`` end when the directory can be used, or with the reason why not.
 """
@@ -28,9 +28,9 @@ class CannotMount(SheepdogError):
 
 
 def mount(directory: str, address: str, options: str, *, foreground: bool, certificate: str | None = None) -> None:
-    """The cluster is mounted; with ``foreground`` it was, and is not any more.
+    """Mounts the cluster. With ``foreground`` it returns only after the unmount.
 
-    :param address: of the sheep that is asked first.
+    :param address: the sheep to connect to first.
     :param options: as ``-o`` takes them.
     :param certificate: as ``opener`` takes it.
     :raises CannotMount: nothing has changed.
@@ -53,7 +53,7 @@ def mount(directory: str, address: str, options: str, *, foreground: bool, certi
         os.close(tell)
         with open(told, "rb") as answer:
             if answer.read() != MOUNTED:
-                raise CannotMount("")  # the other process has said why
+                raise CannotMount("")  # the child process has printed the reason
         return
     os.close(told)
     os.setsid()
@@ -65,11 +65,11 @@ def mount(directory: str, address: str, options: str, *, foreground: bool, certi
         sys.stderr.write(f"{error}\n")
         sys.stderr.flush()
     finally:
-        os._exit(code)  # what the other process has to do at its end is its own
+        os._exit(code)  # the child must not run the parent's exit handlers
 
 
 def _make_way(place: str, directory: str) -> None:
-    """The place is a directory that nothing of ours is mounted on; what is left of a dead mount is gone."""
+    """Checks that the mount point is a directory without a live Sheepdog mount, and removes a dead mount."""
     if mounted_at(place) == KIND:
         how = state(place)
         if how != "dead":
@@ -107,7 +107,7 @@ def _serve(front_end: FrontEnd, place: str, volumes: ClusterVolumes, tell: int, 
 
 
 def _leave_terminal() -> None:
-    """Whoever started us may close its terminal, or remove its directory. Messages go to the system log."""
+    """Detaches from the terminal and the working directory, and sends messages to the system log."""
     from logging.handlers import SysLogHandler
 
     if os.path.exists("/dev/log"):

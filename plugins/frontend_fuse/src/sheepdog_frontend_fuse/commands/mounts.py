@@ -1,4 +1,4 @@
-"""What is mounted where, and how it ends."""
+"""Inspects and removes mounts."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import threading
 from sheepdog.api import mounts
 
 KIND = "fuse.sheepfs"
-ANSWER_S = 5.0  # of a mounted directory that works
+ANSWER_S = 5.0  # a working mount answers within this time
 UNMOUNT_S = 15.0
 
 
 def real_place(directory: str) -> str:
-    """The absolute path without symbolic links. The directory itself is not looked at: it may be a mount that hangs."""
+    """The absolute path with its parents' links resolved. The directory is not accessed: it may be a hung mount."""
     above, name = os.path.split(os.path.abspath(directory))
     return os.path.join(os.path.realpath(above), name)
 
@@ -37,16 +37,16 @@ def state(place: str) -> str:
         except OSError as error:
             found[0] = "dead" if error.errno in (errno.ENOTCONN, errno.ECONNABORTED) else "alive"
 
-    looking = threading.Thread(target=look, daemon=True)  # it may never end
+    looking = threading.Thread(target=look, daemon=True)  # the stat may hang
     looking.start()
     looking.join(ANSWER_S)
     return found[0]
 
 
 def unmount(place: str, *, lazy: bool) -> str:
-    """The directory is as it was before. Returns why not, or nothing.
+    """Unmounts the directory. Returns the reason for a failure, or an empty string.
 
-    :param lazy: at once, whatever is in use; that goes on until it ends.
+    :param lazy: detach at once. Open files keep working until they are closed.
     """
     program = shutil.which("fusermount3")
     if program is None:
