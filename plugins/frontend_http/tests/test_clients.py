@@ -39,7 +39,7 @@ def run(program, *arguments, environment, ok=True):
 
 
 class Service:
-    """Two sheep that serve one cluster over HTTP, and somebody who may use it."""
+    """Two sheep that serve one cluster over HTTP, and a user of the service."""
 
     def __init__(self, cluster):
         self.cluster = cluster

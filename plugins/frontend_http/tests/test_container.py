@@ -1,4 +1,4 @@
-"""Objects of a container: whole versions, whoever changes them, and no block lost."""
+"""Concurrent changes leave whole versions of a container's objects, and leak no block."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A sheep that leaves the cluster for a moment loses its holds, and its requests go on afterwards."""
+"""A sheep that briefly leaves the cluster loses its holds, and its requests continue afterwards."""
 
 from __future__ import annotations
 

@@ -180,7 +180,7 @@ def test_the_keeper_does_not_make_a_bucket_look_full(monkeypatch):
 
 @pytest.mark.slow
 def test_more_parts_than_the_log_holds(monkeypatch, caplog):
-    """A completion that removes them all at once leaves an index that another sheep need not build anew."""
+    """A completion that removes them all at once leaves an index that another sheep need not rebuild."""
     shrink(monkeypatch)
     monkeypatch.setattr("sheepdog_frontend_http.stored_index.LEAF_BYTES", 20_000)
     caplog.set_level("INFO")

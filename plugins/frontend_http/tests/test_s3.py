@@ -62,7 +62,7 @@ def signed(service, method, path, body=b"", headers=None, user=ALICE):
 
 
 def plain(service, method, path, body=b"", headers=None):
-    """(status, headers, body) of a request that nobody has signed."""
+    """The status, headers and body of the response to an unsigned request."""
     connection = http.client.HTTPConnection(service.addresses[0], timeout=20)
     try:
         connection.request(method, path, body=body, headers=headers or {})
@@ -238,7 +238,7 @@ def test_parts(service, s3):
 
 
 def test_who_may_do_what(service, s3):
-    """Wrong keys, old signatures and nobody's requests are refused; who may only read changes nothing."""
+    """Wrong keys, old signatures and unsigned requests are refused, and a read-only user changes nothing."""
     s3.put_object(Bucket="box", Key="w", Body=b"w")
     reader = service.s3(READER)
     assert reader.get_object(Bucket="box", Key="w")["Body"].read() == b"w"

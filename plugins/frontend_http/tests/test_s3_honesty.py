@@ -241,7 +241,7 @@ def test_checksums_of_multipart_uploads(s3, kind, type_):
 
 
 def test_a_checksum_that_was_not_announced(s3):
-    """It is computed from the stored parts and compared all the same."""
+    """The checksum is computed from the stored parts and compared anyway."""
     about, parts = in_parts(s3, "late")
     listed = {"MultipartUpload": {"Parts": parts}}
 

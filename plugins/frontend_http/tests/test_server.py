@@ -43,7 +43,7 @@ def test_words_of_no_sense(text, message):
 
 
 def test_what_is_open_is_told():
-    """The log of a sheep gets to know what whoever reaches the port may do."""
+    """The front end reports what anonymous clients may do, for the log of the sheep."""
     assert sheepdog_frontend("s3").permits == ""
     assert sheepdog_frontend("s3,anonymous=read").permits == "read every object"
     assert sheepdog_frontend("s3,anonymous").permits == "read and change every object"

@@ -28,7 +28,7 @@ async def test_each_reader_sees_one_whole_version(sheep, whole, seed):
     rng = random.Random(seed)
     gateways = [sheep, sheep.another(seed + 2), sheep.another(seed + 3)]
     names = [b"a", b"b", b"c"]
-    issued = dict.fromkeys(names, 0)  # number of the last version that somebody began to write
+    issued = dict.fromkeys(names, 0)  # number of the last version whose write has begun
     settled = dict.fromkeys(names, 0)  # nothing older can be seen any more
     running = {name: set() for name in names}
     sizes = {}

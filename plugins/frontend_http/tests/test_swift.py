@@ -117,7 +117,7 @@ def test_append(call):
 
 
 def test_one_upload_at_a_time(service, call):
-    """While somebody uploads an object the second who tries, and who deletes, hears so; with force it is deleted."""
+    """During an upload, a second upload and a deletion are refused. A forced deletion succeeds."""
     call("PUT", "/v1/one")
     call("PUT", "/v1/one/box")
 

@@ -9,9 +9,9 @@ SHEEPDOG_API = (1, 2)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """An HTTP server; ``options`` as docs/http.md tells.
+    """An HTTP server with the ``options`` that docs/http.md describes.
 
-    :raises ConfigError: the options make no sense.
+    :raises ConfigError: the options are invalid.
     """
     # Imported late: listing plugins must not pay for a server.
     from sheepdog_frontend_http.options import parse

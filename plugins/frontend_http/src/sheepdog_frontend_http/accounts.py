@@ -1,4 +1,4 @@
-"""Accounts and their containers: what there is, and what is open here."""
+"""Creates, deletes and opens accounts and their containers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from sheepdog_frontend_http.tasks import check_held, for_each
 logger = logging.getLogger(__name__)
 
 VOLUME_NAME_BYTES_MAX = 255
-OPEN_S = 30.0  # then the client hears that the cluster cannot answer
+OPEN_S = 30.0  # after that the client gets an error that the cluster is unavailable
 USER = "http"  # the name under which volumes are open
 
 
@@ -43,7 +43,7 @@ class NoContainer(Exception):
 
 
 class NotEmpty(Exception):
-    """There is something in it."""
+    """The account or container is not empty."""
 
 
 class BadName(Exception):
@@ -69,7 +69,7 @@ class Account:
         self.directory = Directory(volume, PAGE_BYTES)
 
     async def find(self, name: str) -> tuple[int, Page] | None:
-        """(block, page) of a container."""
+        """The block and the page of a container, or ``None``."""
         found = await self.directory.find(name.encode())
         page = unpack_page(found[1]) if found else None
         return (found[0], page) if found and page else None
@@ -119,12 +119,12 @@ class Accounts:
                 return self._accounts[name]
 
     async def create_account(self, name: str) -> bool:
-        """The account is there; whether it was not before."""
+        """Creates the account. Returns False if it existed already."""
         check_account(name)
         try:
             await self._hypervolumes.create(name)
         except VdiExists:
-            await self.account(name)  # or it is a volume that is no account
+            await self.account(name)  # raises if the volume is not an account
             return False
         return True
 
@@ -179,10 +179,10 @@ class Accounts:
     # ---- containers
 
     async def create_container(self, account_name: str, name: str) -> bool:
-        """The container is there; whether it was not before.
+        """Creates the container. Returns False if it existed already.
 
-        :raises NoAccount: its account is not.
-        :raises BadName: no container can be called so.
+        :raises NoAccount: the account does not exist.
+        :raises BadName: the name is invalid.
         """
         check_container(account_name, name)
         async with self._using(account_name) as account:
@@ -208,7 +208,7 @@ class Accounts:
         return True
 
     async def _create_anew(self, volume: str, map_: HeldMap, *, directory: bool) -> None:
-        """An empty hypervolume is there. A crash may have left one of a container that never was, or is no more.
+        """Creates an empty hypervolume. Replaces one that a crash left while creating or deleting a container.
 
         :raises BadName: the volume of that name has data.
         """
@@ -245,7 +245,7 @@ class Accounts:
         await self._hypervolumes.delete(volume)
 
     async def delete_container(self, account_name: str, name: str) -> None:
-        """It is gone, with its volumes.
+        """Deletes the container and its volumes.
 
         :raises NotEmpty: there are objects in it.
         :raises NoContainer: there is none.
@@ -278,9 +278,9 @@ class Accounts:
     async def bucket(self, account_name: str, name: str, *, visit: bool = False) -> AsyncIterator[Bucket]:
         """The open container.
 
-        :param visit: it is not kept open for this use, unless the keeper has something to do there.
+        :param visit: do not keep it open for this use, unless the keeper has hidden onodes to clean up in it.
         :raises NoContainer: there is none, or it was deleted inside the block.
-        :raises NoAccount: its account is not there.
+        :raises NoAccount: its account does not exist.
         """
         key = (account_name, name)
         bucket = self._buckets.get(key)
@@ -331,14 +331,14 @@ class Accounts:
         if bucket is not None:
             await bucket.container.aclose()
 
-    # ---- what is open
+    # ---- open containers
 
     def open_buckets(self) -> list[Bucket]:
-        """Those that were used lately."""
+        """The containers that are open because they were used recently."""
         return list(self._buckets.values())
 
     async def close_unused(self, seconds: float) -> None:
-        """Containers that nobody has used for so long are not open any more."""
+        """Closes the containers that have been unused for this long."""
         now = self._services.clock.monotonic()
         async with self._lock:
             for key, bucket in list(self._buckets.items()):
@@ -346,13 +346,13 @@ class Accounts:
                     await self._close(key)
 
     async def aclose(self) -> None:
-        """Nothing is open any more."""
+        """Closes all accounts and containers."""
         for name in list(self._accounts):
             await self._forget(name)
 
 
 def check_account(name: str) -> None:
-    """:raises BadName: no account can be called so."""
+    """:raises BadName: the account name is invalid."""
     if not name or "/" in name or "\0" in name or len(name.encode("utf-8", "surrogatepass")) > VOLUME_NAME_BYTES_MAX:
         raise BadName("an account name must have 1 to 255 bytes and no slash")
     try:
@@ -362,7 +362,7 @@ def check_account(name: str) -> None:
 
 
 def check_container(account: str, name: str) -> None:
-    """:raises BadName: no container of the account can be called so."""
+    """:raises BadName: the container name is invalid in this account."""
     check_account(account)
     try:
         length = len(name.encode())

@@ -1,4 +1,4 @@
-"""The checksums that S3 keeps with an object, and how those of parts give that of the whole."""
+"""The checksums that S3 stores with an object, and how the checksums of parts are combined."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ COMPOSITE: Final = "COMPOSITE"
 
 
 class Checksum(Protocol):
-    """As hashlib has them."""
+    """The interface of hashlib's hash objects."""
 
     def update(self, data: Buffer, /) -> None:
-        """More data."""
+        """Adds data."""
 
     def digest(self) -> bytes:
-        """Of all data so far."""
+        """The checksum of all data so far."""
 
 
 @cache
@@ -49,16 +49,16 @@ class _Crc:
 
 
 def checksum(kind: str) -> Checksum:
-    """An empty one. :param kind: of ``KINDS``."""
+    """A new checksum. :param kind: one of ``KINDS``."""
     if kind in CRCS:
         return _Crc(kind)
     return sha1(usedforsecurity=False) if kind == "sha1" else sha256()
 
 
 def kind_of(name: str) -> str:
-    """The kind that a client calls so.
+    """The kind for a client's name of an algorithm.
 
-    :raises S3Error: it is not one of ours.
+    :raises S3Error: the algorithm is not supported.
     """
     if name.lower() not in KINDS:
         raise S3Error("NotImplemented", f"The checksum {name} is not supported: use {', '.join(KINDS).upper()}")
@@ -71,7 +71,7 @@ def encoded(sums: Mapping[str, Checksum]) -> dict[str, str]:
 
 
 def type_for(kind: str, wanted: str) -> str:
-    """How a multipart upload sums up its parts. :param wanted: empty for S3's default.
+    """How a multipart upload combines the checksums of its parts. :param wanted: empty for S3's default.
 
     :raises S3Error: S3 does not define that type for this kind.
     """

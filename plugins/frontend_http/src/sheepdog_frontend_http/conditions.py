@@ -17,11 +17,11 @@ def matches(text: str, etag: str) -> bool:
 
 
 def check_read(headers: Mapping[str, str], onode: Onode, prefix: str = "") -> None:
-    """The client wants this version.
+    """Checks the conditions of a read against this version.
 
     :param prefix: of the headers' names, for the source of a copy.
-    :raises NotModified: it has it.
-    :raises S3Error: it wants only another one.
+    :raises NotModified: the client has this version already.
+    :raises S3Error: a precondition has failed.
     """
     seconds = onode.modified // 10**9
     match, none = headers.get(f"{prefix}if-match"), headers.get(f"{prefix}if-none-match")
@@ -45,9 +45,9 @@ def check_read(headers: Mapping[str, str], onode: Onode, prefix: str = "") -> No
 
 
 def check_write(headers: Mapping[str, str], old: Found | None) -> None:
-    """The object may be replaced.
+    """Checks the conditions of a write against the current version.
 
-    :raises S3Error: the client wants that only for another version.
+    :raises S3Error: a precondition has failed.
     """
     present = old is not None and old.onode.complete
     etag = old.onode.etag if old is not None and present else None

@@ -1,19 +1,19 @@
-"""One container: its objects by name, each of which is one whole version at any time.
+"""One container: its objects by name, each of which is replaced atomically.
 
 An object is an onode in the container's directory (``directory``) and, if it is large, blocks of the data volume
-(``space``). A new version is made aside and becomes the object by one write of its onode. The sheep that makes it holds
-the directory for that moment, so several sheep can serve one container.
+(``space``). A new version is prepared separately, and one write of its onode makes it current. For that moment the
+sheep *holds* the directory, which excludes all other sheep, so several sheep can serve one container.
 
-Changes touch several blocks, so what has begun stands in the container's page (``layout.Page``) until it has ended. A
-sheep that gets to hold the directory after another one first ends what it finds there. The page also says which onodes
-have changed lately, by which the index of names is kept up to date (``index``).
+A change touches several blocks, so it is recorded in the container's page (``layout.Page``) until it is complete. A
+sheep that takes over the directory from another first completes or rolls back the changes that it finds there. The page
+also logs which onodes have changed recently, which keeps the index of names up to date (``index``).
 
-Blocks that no object has belong to hidden onodes (``hidden``).
+Blocks that belong to no object are owned by hidden onodes (``hidden``).
 
 Three rules keep an acknowledged object safe from timers, clean-ups and other requests:
 
 1. An onode is written only inside ``_exclusive``. There the task holds the locks of all names that it touches, the
-   sheep holds the directory, failed changes have been settled, and the task cannot be cancelled.
+   sheep holds the directory, interrupted changes have been resolved, and the task cannot be cancelled.
 2. A hidden onode is identified by its name and the number of the change that made it. Each operation on one checks
    that inside ``_exclusive``, so an outdated ``Found`` can neither bring an onode back nor remove its successor.
 3. Blocks are freed only by ``release``, which first marks their hidden onode as condemned. No object can take over
@@ -67,12 +67,12 @@ from sheepdog_frontend_http.tasks import NamedLocks, check_held, for_each
 logger = logging.getLogger(__name__)
 
 FIRST_READ_BYTES = 64 * 1024  # of an onode: small objects need no second read
-CHANGES_MAX = PENDING_MAX - 4  # at once
-PAUSE_S = 0.25  # between attempts at what the cluster could not do for a moment
+CHANGES_MAX = PENDING_MAX - 4  # concurrent changes
+PAUSE_S = 0.25  # between retries after a temporary error of the cluster
 INSIST_S = 20.0
-CLOSE_S = 1.0  # for storing the page; otherwise the next holder does it
-FIND_S = 30.0  # then the client hears that the cluster cannot answer
-COMMIT_S = 60.0  # a change that has begun is ended even if its client has gone, unless that takes longer
+CLOSE_S = 1.0  # for storing the page; otherwise the next sheep to hold the directory does it
+FIND_S = 30.0  # after that the client gets an error that the cluster is unavailable
+COMMIT_S = 60.0  # a change that has begun gets this long to complete, even if its client is gone
 
 
 class Gone(Exception):
@@ -80,7 +80,7 @@ class Gone(Exception):
 
 
 class Changed(Exception):
-    """What was to be changed is not what it was."""
+    """The object or upload was changed concurrently."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,20 +96,20 @@ class Found:
 
 
 Decide = Callable[[Found | None], "tuple[Onode, Buffer] | None"]
-"""What is to come after the present version: an onode with the data of an inline object, or nothing.
+"""Given the current version, returns the next one: an onode with any inline data, or ``None`` for no object.
 
-Called while nobody else can change the object. What it raises leaves everything as it is.
+It is called while no other task can change the object. If it raises, nothing is changed.
 """
 
 
 class Follower(Protocol):
-    """Follows the changes that this sheep makes."""
+    """An observer of the changes that this sheep makes."""
 
     def stored(self, generation: int, slot: int, onode: Onode | None) -> None:
         """The stored page now says that the slot has changed in that generation."""
 
     async def changed(self, map_: HeldMap, before: int) -> None:
-        """This sheep has moved the container on from generation ``before``, and still holds it."""
+        """This sheep has advanced the container from generation ``before``, and still holds its directory."""
 
 
 class Container:
@@ -130,7 +130,7 @@ class Container:
         self.directory = Directory(volume, FIRST_READ_BYTES)
         self.data = data
         self.space = Space(data, self._owned, self._remove_hidden)
-        self.reading: dict[int, int] = {}  # first block of what is being read here -> by how many
+        self.reading: dict[int, int] = {}  # first block of a version -> number of readers on this sheep
         self.follower: Follower | None = None
         self._account = account
         self._page_slot = page_slot
@@ -138,24 +138,24 @@ class Container:
         self._turn = 0
         self._closed = False  # it is being deleted
         self._active: set[int] = set()  # numbers of the changes that are being made here
-        self._source_slots: dict[int, list[int]] = {}  # by change: they may be pinned until it is settled
+        self._source_slots: dict[int, list[int]] = {}  # by change; they may be pinned until it is resolved
         self._names = NamedLocks()
         self._places = anyio.Semaphore(CHANGES_MAX, fast_acquire=True)
         self._take_over_lock = anyio.Lock()
         self._save_lock = anyio.Lock(fast_acquire=True)
         self._unsaved: list[tuple[int, int, Onode | None]] = []  # for the follower, once the page is stored
         self._saved_generation = 0
-        self._followed = 0  # the generation that the follower was last told of
+        self._followed = 0  # the generation that was last reported to the follower
         self._wanted = self._saved = 0
 
     @property
     def volume(self) -> Hypervolume:
-        """The directory's."""
+        """The hypervolume of the directory."""
         return self.directory.volume
 
     @property
     def generation(self) -> int:
-        """Of the log; right while this sheep holds the directory."""
+        """The generation of the log; current only while this sheep holds the directory."""
         return self._page.generation
 
     @property
@@ -168,11 +168,11 @@ class Container:
         return int(self.services.clock.time() * 1_000_000) * 1000
 
     def new_number(self) -> int:
-        """Of a change or an upload."""
+        """A random id for a change or an upload."""
         return self.services.random.getrandbits(63) | 1
 
     async def aclose(self) -> None:
-        """Nothing of it is open any more."""
+        """Stores the page if necessary, and closes the container's volumes."""
         with anyio.move_on_after(CLOSE_S, shield=True), suppress(SheepdogError, Gone):
             if self.unsaved and not self._closed:
                 async with self.volume.hold() as map_:
@@ -182,7 +182,7 @@ class Container:
             await self.volume.aclose()
             await self.data.aclose()
 
-    # ---- looking
+    # ---- lookups
 
     async def find(self, name: bytes) -> Found | None:
         """The object of that name as it is now.
@@ -212,7 +212,7 @@ class Container:
             raise SheepdogError(f"container {self.name}, block {slot}: {error}") from None
 
     async def whole(self, found: Found) -> Found | None:
-        """With all data of an inline object. ``None``: it is not that version any more."""
+        """The object with all its inline data, or ``None`` if that version is no longer current."""
         onode = found.onode
         if not onode.inline or len(found.data) >= onode.size:
             return found
@@ -236,7 +236,7 @@ class Container:
         return self._unpack(slot, data) if not extents_bytes(data) else _without_extents(data)
 
     async def page(self) -> Page:
-        """As it is stored.
+        """Reads the stored page.
 
         :raises Gone: the container does not exist any more.
         """
@@ -266,13 +266,13 @@ class Container:
         whole: bool = False,
         puts: bool = False,
     ) -> Found | None:
-        """What ``decide`` says has taken the place of the object, at once for all sheep; returns the new version.
+        """Replaces the object with the result of ``decide``, atomically for all sheep. Returns the new version.
 
-        :param sources: hidden onodes whose blocks the new version takes over; what it leaves is garbage. They are gone.
-            If there are several, the first is a multipart upload and the others are its parts.
+        :param sources: hidden onodes whose blocks the new version takes over. They are removed, and their unused blocks
+            become garbage. If there are several, the first is a multipart upload and the others are its parts.
         :param needs: hidden onodes that must still exist, and stay.
         :param whole: ``decide`` gets all data of an inline object.
-        :param puts: ``decide`` makes a new version, so the map alone may tell that there is no old one.
+        :param puts: ``decide`` makes a new version, so the block map alone may show that there is no old one.
         :raises Changed: one of ``sources`` or ``needs`` is not there any more.
         :raises SheepdogError: the object is the old or the new version, whole in both cases.
         """
@@ -312,9 +312,9 @@ class Container:
         try:
             for one in ([] if old else [name]) + ([garbage_name(left)] if left else []):
                 reserved.append(await self.directory.place(one, look if one == name else None))
-            check_held(map_)  # or the page of a later turn would count the change from an outdated ``old``
+            check_held(map_)  # or a later hold's page would count the change from an outdated ``old``
         except BaseException:
-            if reserved:  # settling gives the blocks back
+            if reserved:  # resolving this record releases the reserved blocks
                 second = reserved[1] if len(reserved) > 1 else NO_SLOT
                 self._page.pending[number] = Pending(reserved[0], number, garbage=second, hidden=True)
             raise
@@ -336,8 +336,8 @@ class Container:
             else:
                 await self._write(map_, record.slot, made.onode, made.data)
             await self._remove_sources(self._source_slots[number], map_)
-            check_held(map_)  # or the page in memory is that of a later turn
-            # no await until the page says it all
+            check_held(map_)  # or the page in memory may belong to a later hold
+            # no await until the page is fully updated
             self._page.count_change(record, None if made is None else made.onode.size)
             self._page.hidden += (waste is not None) - len(sources) + hidden * ((new is not None) - (old is not None))
             self._note(record.slot, made.onode if made else None)
@@ -349,7 +349,7 @@ class Container:
         finally:
             self._active.discard(number)
         # A simple change stays pending in the stored page until the next write of the page, which saves one write of
-        # three. Listings and totals read the onodes of pending changes, and settling a finished change only counts it.
+        # three. Listings and totals read the onodes of pending changes, and resolving a finished one only counts it.
         if not record.simple:
             await self._save_page(map_)
         for one_slot in reserved:
@@ -357,10 +357,10 @@ class Container:
         return made
 
     async def _begin(self, map_: HeldMap, record: Pending, reserved: Sequence[int]) -> None:
-        """The stored page has the record, and the map names the new blocks."""
+        """Stores the page with the pending change, and adds the new blocks to the block map."""
         self._page.pending[record.change] = record
         if record.simple:
-            self._page.note(record.slot)  # for sheep of 1.1.0, whose listings go by the log alone
+            self._page.note(record.slot)  # for sheep of 1.1.0, whose listings use only the log
         if reserved:
             await for_each([partial(self._save_page, map_), partial(map_.add, reserved)], lambda step: step())
         else:
@@ -376,7 +376,7 @@ class Container:
         )  # fmt: skip
 
     async def _remove_sources(self, slots: Sequence[int], map_: HeldMap) -> None:
-        """The first goes last: after a crash it alone says which parts share their blocks with the new object."""
+        """Removes the first source last: after a crash only it says which parts share blocks with the new object."""
         if slots:
             await for_each(slots[1:], partial(self.directory.remove, map_=map_))
             await self.directory.remove(slots[0], map_)
@@ -392,7 +392,7 @@ class Container:
         await insist(lambda: self.volume.create(slot, content), map_)
 
     async def _save_page(self, map_: HeldMap) -> None:
-        """The page as it is now, or later, is stored. Tasks that come during a write share the next one."""
+        """Stores the current or a later state of the page. Tasks that arrive during a write share the next one."""
         self._wanted += 1
         mine = self._wanted
         async with self._save_lock:
@@ -409,7 +409,7 @@ class Container:
                 del self._unsaved[:told]
 
     async def flush(self) -> Page:
-        """The stored page has every finished change. Returns it, with as much of the log as this sheep remembers."""
+        """Stores the page with every finished change. Returns it, with as much of the log as is in memory."""
         with anyio.fail_after(COMMIT_S, shield=True):
             async with self.holding() as map_:
                 return await self.saved_page(map_)
@@ -428,11 +428,11 @@ class Container:
             async with self._names.all(map(upload_of, names)), self._places, self.holding() as map_:
                 yield map_
 
-    # ---- taking over from others
+    # ---- taking over from other sheep
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[HeldMap]:
-        """This sheep alone changes the directory; the page in memory is the one that counts, and nothing is half done.
+        """Holds the directory against other sheep. In the block the page in memory is current, and no change is stuck.
 
         Do not nest it: a sheep that has asked for the directory in between would wait for the outer block, and the
         inner one for that sheep.
@@ -476,10 +476,9 @@ class Container:
 
     @asynccontextmanager
     async def closing(self) -> AsyncIterator[bool]:
-        """Whether there is no object in it; then there will be none until the end of the block, and behind it only if
-        that was left by an exception."""
+        """Yields whether the container is empty, and if so closes it for changes unless the block raises."""
         async with AsyncExitStack() as stack:
-            for _ in range(CHANGES_MAX):  # the changes under way end first, also those of the keeper
+            for _ in range(CHANGES_MAX):  # waits for the changes in progress, including the keeper's
                 await stack.enter_async_context(self._places)
             await stack.enter_async_context(self.holding())
             async with self._save_lock:
@@ -493,14 +492,14 @@ class Container:
             self._followed = self._page.generation  # the index of a deleted container needs no care
 
     async def adopt(self) -> None:
-        """The original has written the page, and now it is ours again."""
+        """Converts the page back to our format if the original has written it."""
         async with self.holding(), self._take_over_lock:
             if not (await self.page()).ours:
                 self._turn = 0
         await self.flush()
 
     async def none_hidden(self, generation: int) -> None:
-        """The container had no hidden onode in that generation."""
+        """Resets the count of hidden onodes, if the container is still in the generation in which it had none."""
         with anyio.fail_after(COMMIT_S, shield=True):
             async with self.holding() as map_:
                 if self._page.hidden and self._page.generation == generation and not self._page.pending:
@@ -508,14 +507,14 @@ class Container:
                     await self._save_page(map_)
 
     async def note_missing(self, slots: Sequence[int]) -> None:
-        """The index learns that these slots have changed. A crash can leave removed parts out of the log."""
+        """Logs these slots as changed, for the index. A crash can leave removed parts out of the log."""
         async with self._exclusive() as map_:
             for slot in slots:
                 self._page.note(slot)
             await self._save_page(map_)
 
     async def _settle(self, record: Pending, map_: HeldMap) -> None:
-        """The change has been made as a whole, or not at all. After a failure this can be repeated."""
+        """Completes or rolls back an interrupted change. It can be repeated after a failure."""
         slots = [slot for slot in (record.slot, record.garbage, record.source) if slot != NO_SLOT]
         now = await self.at(record.slot)
         done = now is None if record.removes else now is not None and now.change == record.change
@@ -533,8 +532,8 @@ class Container:
         for slot, onode in ((record.slot, now), (record.garbage, waste)):
             if done and onode is not None:
                 await self.directory.connect(onode.name, slot, map_)
-        check_held(map_)  # or the page in memory is that of a later turn
-        # no await until the page says it all
+        check_held(map_)  # or the page in memory may belong to a later hold
+        # no await until the page is fully updated
         self._page.count_change(record, None if now is None else now.size)
         self._page.hidden += (record.garbage != NO_SLOT) + record.hidden  # too many at worst; the keeper corrects that
         for slot in slots:
@@ -544,7 +543,7 @@ class Container:
         self._source_slots.pop(record.change, None)
 
     async def _sources(self, slot: int) -> list[int]:
-        """The slots of the hidden onode in that block and of the parts that go with it, as far as they are left."""
+        """The slots of the hidden onode in that block and of its remaining parts."""
         onode = None if slot == NO_SLOT else await self.at(slot)
         if onode is None or not onode.hidden:
             return []
@@ -570,7 +569,7 @@ class Container:
         return onode.extents if onode is not None and onode.hidden and onode.change == change else ()
 
     async def _remove_hidden(self, slot: int, change: int) -> None:
-        """A hidden onode that owns no blocks any more is gone."""
+        """Removes a hidden onode whose blocks have been freed."""
         onode = await self.at(slot)
         if onode is None or not onode.hidden or onode.change != change:
             return
@@ -582,11 +581,11 @@ class Container:
     async def touch(
         self, found: Found, extents: tuple[Extent, ...] | None = None, allocator: HeldMap | None = None
     ) -> Found:
-        """A hidden onode without inline data has the present time, and these extents if any are given.
+        """Sets the time of a hidden onode without inline data to now, and its extents if any are given.
 
         All else is taken from the stored onode, which is newer than ``found`` after a write that only seemed to fail.
 
-        :param allocator: the hold under which the extents were taken. Whoever holds it next frees unclaimed ones.
+        :param allocator: the hold under which the extents were allocated. The next hold frees unclaimed ones.
         :raises Changed: it is gone or condemned.
         """
         async with self._exclusive(found.onode.name) as map_:
@@ -602,10 +601,10 @@ class Container:
         return Found(now.slot, onode)
 
     async def release(self, found: Found, *, untouched: bool = False) -> bool:
-        """A hidden onode is gone, and its blocks are free. Returns false if it was gone before, or has to stay.
+        """Removes a hidden onode and frees its blocks. Returns False if it was already gone or has to stay.
 
         :param untouched: it stays if it was touched since ``found``.
-        :raises SheepdogError: it may be left, for the keeper.
+        :raises SheepdogError: the onode may remain, and the keeper removes it later.
         """
         async with self._exclusive(found.onode.name) as map_:
             now = await self.find(found.onode.name)
@@ -623,7 +622,7 @@ class Container:
 
     @contextmanager
     def reads(self, onode: Onode) -> Iterator[None]:
-        """The blocks of this version stay, whatever becomes of the object."""
+        """Registers a reader, so that this sheep keeps the blocks of this version if the object is replaced."""
         first = onode.extents[0].start if onode.extents else 0
         self.reading[first] = self.reading.get(first, 0) + 1
         try:
@@ -634,15 +633,15 @@ class Container:
                 del self.reading[first]
 
     def is_read(self, extents: Collection[Extent]) -> bool:
-        """Whether somebody here reads from these blocks."""
+        """Whether a request on this sheep is reading these blocks."""
         return any(one.start <= first < one.start + one.count for first in self.reading for one in extents)
 
 
 async def insist(action: Callable[[], Awaitable[None]], map_: HeldMap | None = None) -> None:
-    """``action()`` has succeeded, if need be after the cluster has found together again.
+    """Runs ``action()``, and retries it while the cluster is temporarily unavailable.
 
-    :param map_: of a volume that must be held all the time.
-    :raises SheepdogError: trying again does not help, or did not for ``INSIST_S``.
+    :param map_: a hold that must stay valid throughout.
+    :raises SheepdogError: the error is not retryable, or has lasted for ``INSIST_S``.
     """
     attempts = 0
     while True:

@@ -1,7 +1,7 @@
 """A hypervolume that is open only while it is used.
 
-Whoever reads or uploads large objects has the container's data volume open, and nobody else has it for long. So a sheep
-can ask whether others may read what it is about to free.
+A sheep has a container's data volume open only while it reads or uploads large objects, and briefly afterwards. So a
+sheep can check whether others may be reading blocks that it is about to free.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class OnDemand:
 
     @asynccontextmanager
     async def using(self) -> AsyncIterator[Hypervolume]:
-        """It is open inside the block.
+        """Keeps the volume open during the block.
 
         :raises VdiNotFound: it was deleted.
         """
@@ -52,14 +52,14 @@ class OnDemand:
             self._used_at = self._clock.monotonic()
 
     async def rest(self, seconds: float) -> None:
-        """It is not open if nobody has used it for so long."""
+        """Closes the volume if it has been unused for this long."""
         async with self._lock:
             if self._volume is not None and not self._users and self._clock.monotonic() - self._used_at >= seconds:
                 volume, self._volume = self._volume, None
                 await volume.aclose()
 
     async def elsewhere(self) -> bool:
-        """Whether somebody may have it open through another sheep."""
+        """Whether another sheep may have the volume open."""
         return await self._hypervolumes.elsewhere(self.vid)
 
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
@@ -84,7 +84,7 @@ class OnDemand:
             yield map_
 
     async def aclose(self) -> None:
-        """It is not open any more, whoever uses it."""
+        """Closes the volume, even if it is in use."""
         volume, self._volume = self._volume, None
         if volume is not None:
             await volume.aclose()

@@ -1,7 +1,7 @@
-"""Where the record of a name lies in a hypervolume: hashing, then the next blocks in turn.
+"""The hash table that maps names to the blocks of a hypervolume, with linear probing.
 
-The search for a name begins in the block that its hash says and ends at the first block that does not exist. A record
-that goes leaves an empty block behind if the search for others may have to pass it.
+The search for a name begins at the block given by its hash, and ends at the first block that does not exist. A removed
+record leaves an empty block if the searches for other names may have to pass it.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from sheepdog.api import Buffer, HeldMap, Hypervolume
 from sheepdog_frontend_http.layout import PAGE_BYTES, PRIVATE, SLOTS, slot_of
 
 EMPTY = bytes(PAGE_BYTES)
-CHANGED_MAX = 4096  # many more than can change while somebody looks for a place
+CHANGED_MAX = 4096  # many more blocks than can change during one search for a free block
 
 
 class Look:
-    """What the search for a name has met on its way."""
+    """The result of one search: the blocks that it has probed, and the record if it was found."""
 
     def __init__(self, began: int) -> None:
-        self.began = began  # number of the last change before
+        self.began = began  # the number of the last change before the search
         self.found: tuple[int, Buffer] | None = None  # (block, its beginning) of the record
         self.passed: list[int] = []
         self.empty: list[int] = []  # blocks without a record among them
@@ -27,16 +27,16 @@ class Look:
 
 
 class Directory:
-    """Records by name. Reading needs nothing; who changes it holds the volume."""
+    """Records by name. Reading needs no lock, and a writer must hold the volume."""
 
     def __init__(self, volume: Hypervolume, read_bytes: int) -> None:
-        """:param read_bytes: of each block, when a name is looked for."""
+        """:param read_bytes: how much of each block a search reads."""
         self.volume = volume
         self._read_bytes = read_bytes
         self._reserved: set[int] = set()  # for records that are being made
-        self._pinned: set[int] = set()  # no new record is placed in these blocks, or behind them
-        self._changes = 0  # of what lies where
-        self._changed: dict[int, int] = {}  # by which of them a block was changed last, in their order
+        self._pinned: set[int] = set()  # no new record is placed in these blocks, or after them
+        self._changes = 0  # counts the changes of blocks
+        self._changed: dict[int, int] = {}  # block -> number of its last change, oldest first
         self._before: dict[int, set[int]] = {}  # blocks that a new record has to wait for before it can be found
         self._news: anyio.Event | None = None  # while a task waits
 
@@ -45,7 +45,7 @@ class Directory:
         return (await self.look(name)).found
 
     async def look(self, name: bytes, read_bytes: int = 0, map_: HeldMap | None = None) -> Look:
-        """What the search for a name meets.
+        """Searches for a name.
 
         :param read_bytes: of each block, if fewer than usual are needed.
         :param map_: saves asking every node for a block that does not exist. A block is in the map before it exists.
@@ -67,9 +67,9 @@ class Directory:
             slot = (slot + 1) % SLOTS
 
     async def place(self, name: bytes, look: Look | None = None) -> int:
-        """The block for a new record of that name, which nobody else here gets until ``placed``.
+        """Reserves a block for a new record of that name. Other tasks of this sheep cannot get it until ``placed``.
 
-        :param look: that has found no such record.
+        :param look: an earlier search that found no such record.
         """
         while True:
             look = look or await self.look(name)
@@ -83,7 +83,7 @@ class Directory:
             if self._pinned.intersection(look.passed):
                 await self._next_change()
             elif chosen not in self._reserved and all(self._changed.get(at, 0) <= look.began for at in look.passed):
-                # No await since this was looked up: the way to the block is as it was.
+                # No await since the check, so the probe sequence up to the block is unchanged.
                 start = slot_of(name)
                 between = {slot for slot in self._reserved if (slot - start) % SLOTS < (chosen - start) % SLOTS}
                 self._before[chosen] = between
@@ -92,17 +92,17 @@ class Directory:
             look = None
 
     def placed(self, slot: int) -> None:
-        """The block is neither reserved nor pinned any more; records behind it can be found."""
+        """Ends the reservation and the pin of the block, so that the records after it can be found."""
         self._reserved.discard(slot)
         self._pinned.discard(slot)
         self._note(slot)
 
     def pin(self, slot: int) -> None:
-        """New records that would lie in this block or behind it wait until ``placed``."""
+        """Makes new records that would be placed in or after this block wait until ``placed``."""
         self._pinned.add(slot)
 
     def _note(self, slot: int) -> None:
-        """Something else lies in the block: who looked at it before must look again."""
+        """Records a change of the block, so that searches that have passed it are repeated."""
         self._changes += 1
         self._changed.pop(slot, None)
         self._changed[slot] = self._changes
@@ -120,20 +120,20 @@ class Directory:
         await self._news.wait()
 
     async def reachable(self, slot: int) -> None:
-        """A new record is found by its name: those that it had to make way for are there as well."""
+        """Waits until a search can reach the new record, which needs the reserved blocks that it skipped to exist."""
         before = self._before.pop(slot, set())
         while not before.isdisjoint(self._reserved):
             await self._next_change()
 
     def reset(self) -> None:
-        """Another sheep has changed the directory since."""
+        """Drops all reservations and pins, after another sheep has changed the directory."""
         self._reserved.clear()
         self._pinned.clear()
         self._before.clear()
         self._tell()
 
     async def bridge(self, slot: int, map_: HeldMap) -> None:
-        """A record that was to lie there may not: searches still get past the block, and the map agrees with it.
+        """Repairs a block whose record may not have been written, so that searches pass it and the map matches it.
 
         It stays pinned until ``placed``.
         """
@@ -146,7 +146,7 @@ class Directory:
                 await map_.drop([slot])
 
     async def connect(self, name: bytes, slot: int, map_: HeldMap) -> None:
-        """The search for the name gets to the record in that block, even if the ones it made way for never came."""
+        """Fills the gaps in the probe sequence up to this record, in case records that it skipped were not written."""
         while slot != slot_of(name):
             slot = (slot - 1) % SLOTS
             if slot not in self._reserved and slot not in self._pinned:
@@ -156,7 +156,7 @@ class Directory:
                     self.placed(slot)
 
     async def remove(self, slot: int, map_: HeldMap) -> None:
-        """The block holds no record any more. It stays pinned until ``placed``."""
+        """Removes the record in the block. The block stays pinned until ``placed``."""
         self.pin(slot)
         if self._followed(slot, map_):
             await self.volume.create(slot, EMPTY)
@@ -170,5 +170,5 @@ class Directory:
 
 
 def named(data: Buffer, name: bytes) -> bool:
-    """Whether the record that begins so has that name."""
+    """Whether the record that begins with this data has that name."""
     return bytes(data[: len(name)]) == name and not data[len(name)]

@@ -1,7 +1,7 @@
 """Applies the lifecycle rules of all buckets, whether or not a client uses them.
 
 Objects expire at midnight UTC, so one pass a day is enough, and one when the rules change. Every sheep that serves S3
-looks at all buckets about once an hour. The first to finish a pass leaves a record, which spares the others theirs.
+checks all buckets about once an hour. The first to finish a pass stores a record, so that the others skip theirs.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class Expiry:
         self._woken = anyio.Event()
 
     def soon(self, account: str, name: str) -> None:
-        """The rules of this bucket are applied without waiting for the next round."""
+        """Schedules a pass over this bucket, without waiting for the next round."""
         self._due[account, name] = None
         self._woken.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Runs until cancelled."""
         round_at = anyio.current_time() + self._services.random.uniform(0.25, 1) * ROUND_S
         while True:
             with anyio.CancelScope(deadline=round_at):
@@ -127,19 +127,19 @@ def _prefixes(rules: Sequence[Rule]) -> list[bytes]:
 
 
 async def _check_rules(bucket: Bucket, stored: bytes) -> None:
-    """:raises _Outdated: the bucket has other rules by now, or none."""
+    """:raises _Outdated: the bucket's rules were changed or removed."""
     if await bucket.records.read(RECORD) != stored:
         raise _Outdated
 
 
 async def _expire(bucket: Bucket, entry: Entry, stored: bytes, rules: Sequence[Rule], now: float) -> bool:
-    """Whether the object has expired, and is deleted."""
+    """Deletes the object if it has expired, and returns whether it did."""
     likely = [rule for rule in rules if rule.expires(entry.name, entry.size, entry.modified / 10**9, now)]
     if not likely:
         return False
     decide = partial(_check_expired, entry, likely, now)
     try:
-        if all(rule.tags for rule in likely):  # most objects may lack the tags: find that out without the directory
+        if all(rule.tags for rule in likely):  # most objects may lack the tags, so check without a hold
             decide(await bucket.container.find(entry.name))
         await _check_rules(bucket, stored)
         await bucket.container.change(entry.name, decide)
@@ -149,7 +149,7 @@ async def _expire(bucket: Bucket, entry: Entry, stored: bytes, rules: Sequence[R
 
 
 def _check_expired(entry: Entry, rules: Sequence[Rule], now: float, found: Found | None) -> None:
-    """:raises _Stays: the object matches no rule, or is newer than the listing and so perhaps than the rules' end."""
+    """:raises _Stays: no rule matches, or the object is newer than the listing, so the rules may be gone."""
     if found is None or not found.onode.complete or found.onode.modified != entry.modified:
         raise _Stays
     onode, tags = found.onode, found.onode.metadata.get("tags", {})

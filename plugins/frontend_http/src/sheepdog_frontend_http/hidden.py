@@ -1,4 +1,4 @@
-"""Hidden onodes: their names, and what they say.
+"""The names and contents of hidden onodes.
 
 No client can use these names. Hidden onodes own the blocks that no object has: those of uploads under way, of parts
 that wait to be put together, and *garbage*, the blocks of old versions that a client may still read.
@@ -36,12 +36,12 @@ def subtract(extents: Sequence[Extent], kept: Sequence[Extent]) -> tuple[Extent,
 
 
 def garbage_name(extents: Sequence[Extent]) -> bytes:
-    """Of the hidden onode that owns these blocks: who reads them can find it."""
+    """The name of the garbage onode for these blocks, which their readers can compute."""
     return GARBAGE + b"%x" % extents[0].start
 
 
 def version(onode: Onode) -> str:
-    """What tells the garbage of this version from that of others."""
+    """An id of this version, which distinguishes its garbage from that of other versions."""
     return f"{onode.created}-{onode.size}-{onode.md5.hex()}"
 
 
@@ -61,7 +61,7 @@ def upload_of(name: bytes) -> bytes:
 
 
 def with_parts(head: Onode, content: Buffer, parts: Sequence[Onode]) -> tuple[Onode, bytes]:
-    """The hidden onode of a multipart upload that names the parts which end together with it (``represented``)."""
+    """Adds the numbers of the completed parts to the hidden onode of a multipart upload (see ``represented``)."""
     runs: list[list[int]] = []
     for number in (int(part.name[-5:]) for part in parts):
         if runs and runs[-1][1] == number - 1:
@@ -73,11 +73,11 @@ def with_parts(head: Onode, content: Buffer, parts: Sequence[Onode]) -> tuple[On
 
 
 def represented(head: Onode, content: Buffer) -> list[bytes]:
-    """Names of the hidden onodes that end together with that of a multipart upload."""
+    """The names of the parts that are removed together with the hidden onode of a multipart upload."""
     upload = json.loads(bytes(content[: head.size]) or b"{}")
     return [part_name(head.name, number) for first, last in upload.get("done", ()) for number in range(first, last + 1)]
 
 
 def part_name(upload: bytes, number: int) -> bytes:
-    """Of a part of that upload. Names sort as the numbers do."""
+    """The name of a part of that upload. Names sort as the numbers do."""
     return upload + b"/%05d" % number

@@ -1,4 +1,4 @@
-"""Requests and answers of HTTP, over ASGI: what both protocols need of it."""
+"""HTTP requests and responses over ASGI, for both S3 and Swift."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 
-SILENCE_S = 60.0  # of a client in the middle of a request or an answer; then it is gone
+SILENCE_S = 60.0  # the timeout for a client that stalls in a request or a response
 DRAIN_S = 2.0  # for what is left of a body when its answer is ready
 DRAIN_BYTES_MAX = 8 * 1024 * 1024
 DOCUMENT_BYTES_MAX = 4 * 1024 * 1024  # of bodies that are read as a whole
 
 
 class ClientGone(Exception):
-    """Nobody waits for an answer: the connection is closed, or the client has fallen silent."""
+    """The connection is closed or the client has timed out, so no response can be sent."""
 
 
 class Malformed(Exception):
-    """The request makes no sense; the message says why."""
+    """The request is invalid; the message says why."""
 
 
 class TooLarge(Exception):
-    """A body that is read as a whole is longer than that can be."""
+    """A body that is read into memory exceeds its limit."""
 
 
 class Request:
@@ -65,9 +65,9 @@ class Request:
 
     @property
     def length(self) -> int | None:
-        """Of the body, as announced.
+        """The announced length of the body.
 
-        :raises Malformed: by something that is no number.
+        :raises Malformed: it is not a number.
         """
         text = self.headers.get("content-length")
         if text is None:
@@ -78,13 +78,13 @@ class Request:
 
     @property
     def has_body(self) -> bool:
-        """Whether one was announced, of whatever length."""
+        """Whether the request announces a body of any length."""
         return "content-length" in self.headers or "transfer-encoding" in self.headers
 
     async def body(self) -> AsyncIterator[bytes]:
         """The body, in pieces as they come.
 
-        :raises ClientGone: it does not come to its end.
+        :raises ClientGone: the client disconnects or stalls before the end.
         """
         while not self._ended:
             try:
@@ -99,7 +99,7 @@ class Request:
                 yield message["body"]
 
     async def drain(self) -> bool:
-        """Whether all of the body has come, little as may be left of it: else the connection cannot go on."""
+        """Discards a short rest of the body. Returns whether the body has ended, so the connection can be reused."""
         if self._ended or not self.has_body:
             return True
         left = DRAIN_BYTES_MAX
@@ -133,14 +133,14 @@ class Answer:
         self.started = False
         self.status = 0
         self.before_end: Callable[[], Awaitable[bool]] | None = None
-        """Asked before the answer begins whether the connection can go on after it."""
+        """Called before the response begins. Returns whether the connection can be reused."""
 
     def add(self, headers: Iterable[tuple[str, str]]) -> None:
-        """The answer has these headers, whatever its status will be."""
+        """Adds headers to the response, whatever its status will be."""
         self._common += headers
 
     async def start(self, status: int, headers: Iterable[tuple[str, str]] = (), *, length: int | None) -> None:
-        """Status and headers; ``length`` bytes follow, ``None`` for nobody knows how many."""
+        """Sends the status and the headers. ``length`` is that of the body, or ``None`` if it is unknown."""
         encoded = [(name.lower().encode(), header_bytes(value)) for name, value in (*self._common, *headers)]
         if length is not None and status not in (204, 304):
             encoded.append((b"content-length", b"%d" % length))
@@ -151,7 +151,7 @@ class Answer:
         await self._send({"type": "http.response.start", "status": status, "headers": encoded})
 
     async def write(self, data: Buffer) -> None:
-        """More of the body. It is lent until the call returns."""
+        """Sends more of the body. The caller may reuse the buffer after the call."""
         try:
             # The server disconnects a client that does not read. This also stops the reading of the object for it.
             with anyio.fail_after(SILENCE_S):
@@ -160,13 +160,13 @@ class Answer:
             raise ClientGone("timed out waiting for the client to read") from None
 
     async def end(self) -> None:
-        """Nothing more comes."""
+        """Ends the response."""
         await self._send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def whole(
         self, status: int, body: bytes = b"", headers: Iterable[tuple[str, str]] = (), content_type: str = "text/plain"
     ) -> None:
-        """A complete answer. That to HEAD has no body, but says how long it would be."""
+        """Sends a complete response. For HEAD it has the length of the body, but not the body."""
         more = [("Content-Type", content_type)] if body else []
         await self.start(status, [*more, *headers], length=len(body))
         sent = b"" if self._method == "HEAD" or status in (204, 304) else body
@@ -174,7 +174,7 @@ class Answer:
 
 
 def header_bytes(value: str) -> bytes:
-    """Text as a header can carry it: no line ever ends in it."""
+    """Encodes a header value, with spaces in place of line breaks and NULs."""
     return value.replace("\r", " ").replace("\n", " ").replace("\0", " ").encode("utf-8", "surrogateescape")
 
 
@@ -184,12 +184,12 @@ def segments(path: bytes, count: int) -> list[bytes]:
 
 
 def http_date(seconds: float) -> str:
-    """As headers have it."""
+    """The time in the format of HTTP headers."""
     return format_datetime(datetime.fromtimestamp(int(seconds), UTC), usegmt=True)
 
 
 def parse_http_date(text: str) -> int | None:
-    """Seconds since 1970; ``None`` for what is no date."""
+    """Seconds since 1970, or ``None`` if the text is not a date."""
     try:
         found = parsedate_to_datetime(text)
     except (ValueError, OverflowError):

@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 CHECKPOINT_EVERY = 256  # entries of the log, which holds more than twice as many: one checkpoint may fail
 CHECKPOINT_S = 30.0
-READS_MAX = 32  # at once
-SCAN_BATCH = 128  # onodes that a rebuild reads between two looks at the log
+READS_MAX = 32  # concurrent reads
+SCAN_BATCH = 128  # onodes that a rebuild reads between two reads of the log
 PASSES_MAX = 5
 
 
@@ -50,7 +50,7 @@ class Index:
     # ---- listing
 
     async def refresh(self) -> Page:
-        """Everything that any sheep acknowledged before the call is in the index. Returns the page that it goes by.
+        """Updates the index with every change that any sheep has acknowledged so far. Returns the page that it used.
 
         :raises Gone: the container does not exist any more.
         """
@@ -86,7 +86,7 @@ class Index:
         raise ClusterUnavailable(f"the index of container {self._container.name} cannot be read")
 
     async def hidden(self, prefix: bytes) -> list[Entry]:
-        """Hidden onodes whose names begin so, in order."""
+        """The hidden onodes whose names have this prefix, in order."""
         found: list[Entry] = []
         while entries := await self.entries(found[-1].name + b"\0" if found else prefix):
             found += [entry for entry in entries if entry.name.startswith(prefix)]
@@ -134,10 +134,10 @@ class Index:
         if len(self._known) > LOG_MAX:
             del self._known[next(iter(self._known))]
 
-    # ---- building it anew
+    # ---- rebuilding
 
     async def _recover(self, view: Root) -> None:
-        """A leaf of the view is missing: later checkpoints have replaced it, or the index is damaged."""
+        """Handles a missing leaf of the view: later checkpoints have replaced it, or the index is damaged."""
         async with self._refreshing:
             if self._view is view:
                 stored = await self._stored.root()
@@ -147,7 +147,7 @@ class Index:
         await self.refresh()
 
     async def _rebuild(self) -> None:
-        """Reads all onodes, and follows the log meanwhile. The index is rebuilt unless the log ran away."""
+        """Rebuilds the index from all onodes while following the log. Gives up if the log overflows meanwhile."""
         container = self._container
         page = await container.flush()
         async with container.holding() as map_:
@@ -213,9 +213,9 @@ class Row(NamedTuple):
 
 
 async def listing(index: Index, *, prefix: bytes, delimiter: bytes, start: bytes, limit: int) -> tuple[list[Row], bool]:
-    """(rows, whether more follow) behind ``start``, which is a name, or a common prefix that was the last row.
+    """The rows after ``start``, and whether more follow. ``start`` is the last row's name or common prefix.
 
-    :param delimiter: names are shown up to its first appearance behind the prefix, each only once; empty for none.
+    :param delimiter: names are grouped up to its first occurrence after the prefix; empty for no grouping.
     """
 
     def common(name: bytes) -> bytes | None:
@@ -241,6 +241,6 @@ async def listing(index: Index, *, prefix: bytes, delimiter: bytes, start: bytes
 
 
 def _behind(prefix: bytes) -> bytes:
-    """The first name that does not begin so and follows those that do."""
+    """The first name that sorts after all names with this prefix."""
     trimmed = prefix.rstrip(b"\xff")
     return trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else HIDDEN

@@ -1,4 +1,4 @@
-"""Frees what is not needed any more: garbage, parts of aborted uploads, and uploads whose sheep has died.
+"""The garbage collector: frees old versions, parts of aborted uploads, and uploads whose sheep has died.
 
 The blocks of an old version wait for its readers. Those of this sheep are known (``Container.reading``). A reader on
 another sheep keeps the data volume open (``demand``) and touches the garbage (``reader``), as an upload touches its
@@ -22,23 +22,23 @@ logger = logging.getLogger(__name__)
 
 LOOK_S = 2.0
 SILENCE_S = 60.0
-SETTLE_S = 1.0  # for garbage while no other sheep has the data volume open; see ``reader.CHECK_S``
-LINGER_S = 3.0  # a data volume stays open for so long after it was used
-UNUSED_S = 600.0  # then a container is closed, and its index forgotten
+SETTLE_S = 1.0  # the delay for garbage if no other sheep has the data volume open; see ``reader.CHECK_S``
+LINGER_S = 3.0  # a data volume stays open for this long after its last use
+UNUSED_S = 600.0  # an idle container is closed after this long, and its index is dropped from memory
 
 
 class Keeper:
-    """Looks after the containers that are open here."""
+    """Collects the garbage of the containers that are open on this sheep."""
 
     def __init__(self, accounts: Accounts, clock: Clock) -> None:
         self._accounts = accounts
         self._clock = clock
-        # by hidden onode: (its time, since when that is known)
+        # by hidden onode: (its modification time, when this sheep first saw that time)
         self._seen: WeakKeyDictionary[Container, dict[tuple[bytes, int], tuple[int, float]]] = WeakKeyDictionary()
-        self._generations: WeakKeyDictionary[Container, int] = WeakKeyDictionary()  # at the last look
+        self._generations: WeakKeyDictionary[Container, int] = WeakKeyDictionary()  # at the last pass
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Runs until cancelled."""
         while True:
             await anyio.sleep(LOOK_S)
             for bucket in self._accounts.open_buckets():
@@ -51,7 +51,7 @@ class Keeper:
             await self._accounts.close_unused(UNUSED_S)
 
     async def look(self, bucket: Bucket) -> None:
-        """What can go of one container has gone."""
+        """Makes one pass over a container, and releases its abandoned hidden onodes."""
         container = bucket.container
         page = await container.page()
         stalled = page.pending and self._generations.get(container) == page.generation
@@ -73,7 +73,7 @@ class Keeper:
 
     @staticmethod
     async def _waiting(bucket: Bucket) -> list[Found]:
-        """The hidden onodes that go unless they are touched: all but multipart uploads and their parts."""
+        """The hidden onodes that expire unless they are touched: all but open multipart uploads and their parts."""
         container = bucket.container
         page = await bucket.index.refresh()
         entries = await bucket.index.hidden(HIDDEN)

@@ -1,4 +1,4 @@
-"""The stored form of accounts, containers and objects, and nothing else: bytes to values and back.
+"""Encodes and decodes the stored form of accounts, containers and objects, without I/O.
 
 It is that of the original's HTTP service, field by field, so that either serves what the other wrote. Three kinds of
 hypervolumes hold everything:
@@ -7,10 +7,10 @@ hypervolumes hold everything:
 * ``ACCOUNT/CONTAINER``: one *onode* for each object, with the data of a small one;
 * ``ACCOUNT/CONTAINER/allocator``: the data of large objects; its block 0 says which blocks are free.
 
-Bnodes and onodes lie in the block that the hash of the name says, or in the next one that has room (``slot_of``).
+Bnodes and onodes are stored in the block given by the hash of the name, or in the next free one (``slot_of``).
 
-The original leaves parts of these blocks unused. There we keep what it has no field for, in forms that tell by
-themselves whether the original has changed the rest since: then they are as good as absent.
+The original leaves parts of these blocks unused, and our additional data is stored there. Its formats reveal whether
+the original has changed the rest of the block since, and the data is then ignored.
 
 * A bnode is followed by a *journal page* (``Page``): which onodes are being changed, and which were changed last.
 * An onode's header ends with an *addition*: MD5, content type and other metadata, and the number of the change that
@@ -34,12 +34,12 @@ PAGE_BYTES: Final = 4096
 ONODE_BYTES: Final = 4096
 INLINE_BYTES_MAX: Final = BLOCK_BYTES - ONODE_BYTES
 CONTAINER_NAME_BYTES_MAX: Final = 255
-OBJECT_NAME_BYTES_MAX: Final = 1024  # fills the field; the SHA-1 behind it is never set, and ends the name
+OBJECT_NAME_BYTES_MAX: Final = 1024  # fills the field; the SHA-1 after it is never set, and ends the name
 EXTENTS_MAX: Final = INLINE_BYTES_MAX // 24
 SLOTS: Final = 1 << 32
 
 HIDDEN: Final = b"\xff"
-"""First byte of names that are ours. No client can use one: its names are UTF-8, where this byte never is."""
+"""The first byte of internal names. Clients' names are UTF-8, which never contains this byte."""
 
 PRIVATE: Final = b"\0sdx/"
 """First bytes of the names of private records."""
@@ -49,7 +49,7 @@ COMPLETE: Final = 2
 
 
 class Damaged(Exception):
-    """Bytes that are no record of the kind that was expected."""
+    """The bytes are not a valid record of the expected kind."""
 
 
 def slot_of(name: bytes) -> int:
@@ -69,7 +69,7 @@ METADATA_BYTES_MAX: Final = ONODE_BYTES - _ADDITION_AT - _ADDITION.size
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """Neighbouring blocks of the allocator's volume, with ``length`` bytes in them from the first on."""
+    """Consecutive blocks of the allocator's volume, of which the first ``length`` bytes are used."""
 
     start: int
     count: int
@@ -104,7 +104,7 @@ class Onode:
 
     @property
     def hidden(self) -> bool:
-        """Whether no client may see it."""
+        """Whether the onode is internal, and invisible to clients."""
         return self.name.startswith(HIDDEN)
 
     @property
@@ -117,7 +117,7 @@ class Onode:
     def pack(self, oid: int) -> bytes:
         """The header, and the extents if there are any; inline data follows.
 
-        :param oid: its own.
+        :param oid: the id of the onode's own block.
         :raises ValueError: the metadata takes more than ``METADATA_BYTES_MAX`` bytes.
         """
         seconds, nanoseconds = divmod(self.modified, 10**9)
@@ -136,7 +136,7 @@ class Onode:
 
 
 def pack_metadata(metadata: dict[str, Any]) -> bytes:  # Any: what JSON carries
-    """As it is stored."""
+    """The stored form of the metadata."""
     if not metadata:
         return b""
     return json.dumps(metadata, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "surrogatepass")
@@ -205,12 +205,12 @@ _EXISTED, _REMOVES, _HIDDEN, _GARBAGE_LAST, _SOURCE_LAST = 1, 2, 4, 8, 16
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """A change of one onode that has begun. Whoever finds it in a page that nobody else writes ends it.
+    """A change of one onode that has begun. If it is interrupted, the next hold of the directory resolves it.
 
     :param slot: of the onode.
     :param garbage: slot of the hidden onode that gets the blocks which the old version does not need any more.
     :param source: slot of the hidden onode whose blocks the new version takes over.
-    :param change: the new version says so, too.
+    :param change: the number of the change, which the new version also stores.
     :param size: bytes of the old version, ``None`` when there was none that clients see.
     :param removes: there is no new version.
     :param hidden: clients do not see the onode, so it does not count.
@@ -245,13 +245,13 @@ class Pending:
 
 @dataclass(slots=True)
 class Page:
-    """A container as its account has it: the bnode, and the journal behind it. The first page of a block.
+    """A container's entry in its account: the bnode, followed by the journal. It is the first page of a block.
 
     :param count: objects that clients see; ``used`` their bytes.
     :param generation: grows by one with each entry of ``log``, the slots of the last changes, newest last. The last
         ``LOG_MAX`` entries are stored.
     :param hidden: not less than the number of onodes that clients do not see.
-    :param ours: false where the original has written it since we did: nothing is known but ``count`` and ``used``.
+    :param ours: false if the original wrote it last, and then only ``count`` and ``used`` are known.
     """
 
     name: bytes
@@ -265,14 +265,14 @@ class Page:
     ours: bool = True
 
     def note(self, slot: int) -> None:
-        """The onode in that slot has changed."""
+        """Logs a change of the onode in that slot."""
         self.generation += 1
         self.log.append(slot)
         if len(self.log) > 2 * LOG_MEMORY_MAX:
             del self.log[:-LOG_MEMORY_MAX]
 
     def count_change(self, record: Pending, size: int | None) -> None:
-        """The totals include the change. :param size: of the object afterwards, ``None`` if there is none."""
+        """Adds the change to the totals. :param size: of the object afterwards, ``None`` if there is none."""
         if not record.hidden:
             self.count = max(self.count + (size is not None) - (record.size is not None), 0)
             self.used = max(self.used + (size or 0) - (record.size or 0), 0)
@@ -336,7 +336,7 @@ def pack_record(name: bytes, content: bytes) -> bytes:
 
 
 def record_bytes(head: Buffer) -> int:
-    """The length of the private record that begins so."""
+    """The length of the private record with this header."""
     length: int = _RECORD.unpack_from(head)[1]
     return min(_RECORD.size + length, BLOCK_BYTES)
 
@@ -375,9 +375,9 @@ class FreeTable:
 
     @classmethod
     def stored_bytes(cls, head: Buffer) -> int:
-        """How long the table is that begins so.
+        """The length of the table with this header.
 
-        :raises Damaged: it is none.
+        :raises Damaged: the header is invalid.
         """
         count: int = _TABLE.unpack_from(head)[1]
         if count > DESCRIPTORS_MAX:
@@ -397,9 +397,9 @@ class FreeTable:
         return cls(used, runs)
 
     def allocate(self, count: int, *, after: int = 0) -> tuple[int, int]:
-        """(first block, blocks) that are in use now: at most ``count`` neighbours.
+        """Allocates at most ``count`` consecutive blocks, and returns the first block and their number.
 
-        :param after: a block; the ones behind it are taken where they are free, so that files grow in one piece.
+        :param after: the preferred first block, used if a free run starts there, so that objects stay contiguous.
         :raises ValueError: nothing is free.
         """
         index = next((at for at, (start, _) in enumerate(self.runs) if after and start == after), -1)
@@ -419,7 +419,7 @@ class FreeTable:
         return start, taken
 
     def free(self, start: int, count: int) -> None:
-        """The blocks are free. Those that were so already stay it."""
+        """Frees the blocks. Blocks that are already free stay free."""
         end = start + count
         low, high = start, end
         kept: list[tuple[int, int]] = []
@@ -439,9 +439,9 @@ class FreeTable:
 
 @dataclass(frozen=True, slots=True)
 class Intent:
-    """What is being done to the table of free space, for whoever comes after a crash in the middle.
+    """The record of a change of the free table in progress, from which the next hold recovers after a crash.
 
-    :param frees: the blocks of a hidden onode are freed, and then it goes; else blocks are taken for one.
+    :param frees: the blocks of a hidden onode are freed and it is removed. Otherwise blocks are allocated for one.
     :param slot: of that onode, ``change`` its number.
     """
 
@@ -457,7 +457,7 @@ class Intent:
 
 
 def unpack_intent(data: Buffer) -> Intent | None:
-    """``None`` where nothing was begun."""
+    """The stored intent, or ``None`` if no change is in progress."""
     magic, frees, slot, change, start, count = _INTENT.unpack_from(data)
     checksum = int.from_bytes(data[_INTENT.size : _INTENT.size + 4], "little")
     if magic != _INTENT_MAGIC or zlib.crc32(data[: _INTENT.size]) != checksum:

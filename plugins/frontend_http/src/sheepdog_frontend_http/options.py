@@ -1,4 +1,4 @@
-"""What the operator writes: the words of the classic option ``-r``, and ours."""
+"""Parses the options of ``sheep -r``: the classic ones and ours."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Options:
     """Settings of one server.
 
     :param drivers: ``swift``, ``s3`` or both.
-    :param anonymous: what whoever gives no name may do: nothing (empty), ``read`` or ``write``.
+    :param anonymous: what unauthenticated clients may do: nothing (empty), ``read`` or ``write``.
     :param domain: host names below it name a bucket; empty for none.
     :param certificate: files of certificate and key, ``None`` without TLS.
     """
@@ -37,7 +37,7 @@ class Options:
 
 
 def parse(text: str) -> Options:
-    """:raises ConfigError: it makes no sense; the message says what to write."""
+    """:raises ConfigError: the text is invalid; the message says what to write."""
     host, port, anonymous, domain, certificate, key = HOST_DEFAULT, PORT_DEFAULT, "", "", "", ""
     drivers: list[str] = []
     for word, name, given in split_options(text):
@@ -73,7 +73,7 @@ def parse(text: str) -> Options:
 
 
 def _check_buffer(text: str) -> None:
-    """The word is taken as ever. How much memory a transfer takes does not depend on it."""
+    """Validates ``buffer=``, which is accepted for compatibility and has no effect."""
     match = re.fullmatch(r"([0-9]+)([kmgt]?)(i?b)?", text.strip().lower())
     size = int(match[1]) * UNITS[match[2]] if match else 0
     if not 4 * MiB <= size <= 1024 * MiB:

@@ -1,4 +1,4 @@
-"""Bodies as S3's clients send them: plain or in chunks of their own, signed or not, with checksums before or behind."""
+"""The bodies of S3 requests: plain or in aws-chunked encoding, signed or not, with checksums in headers or trailers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHUNKED: Final = (SIGNED_CHUNKS, f"{SIGNED_CHUNKS}-TRAILER", "STREAMING-UNSIGNED
 
 
 class Payload:
-    """The body of a request, and what it must turn out to be."""
+    """The body of a request, and the length and checksums that it must have."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Payload:
     ) -> None:
         """
         :param own_checksums: the ``x-amz-checksum-`` headers describe this body.
-        :raises S3Error: what is announced makes no sense or is not known.
+        :raises S3Error: the headers are invalid or name an unknown algorithm.
         """
         self._body = body
         self._signed = signed
@@ -79,7 +79,7 @@ class Payload:
                 self.compute(kind_of(headers[name]))
 
     def compute(self, kind: str) -> None:
-        """``verify`` gives this checksum too. Call it before ``digests``."""
+        """Makes ``verify`` return this checksum too. Call it before ``digests``."""
         if kind not in self.checksums:
             self.checksums[kind] = checksum(kind)
 
@@ -89,7 +89,7 @@ class Payload:
 
     @property
     def digests(self) -> list[Checksum]:
-        """They must get all data."""
+        """The checksums, which the caller must update with all data."""
         return [*(one for _, one, _ in self._expected), *self.checksums.values()]
 
     async def data(self) -> AsyncIterator[Buffer]:
@@ -107,9 +107,9 @@ class Payload:
             raise S3Error("IncompleteBody", f"{self.length} bytes were announced, and {count} were received")
 
     def verify(self) -> dict[str, str]:
-        """The checksums by kind, as S3 writes them. The digests have got all data.
+        """Verifies the checksums and returns them by kind, in S3's encoding. Call it after all data was hashed.
 
-        :raises S3Error: what was announced is something else.
+        :raises S3Error: a checksum differs from the announced one.
         """
         for code, one, wanted in self._expected:
             if one.digest() != wanted:
@@ -211,7 +211,7 @@ def _decoded(text: str, length: int, name: str) -> bytes:
 
 
 class _Pieces:
-    """Lines and data out of what comes in arbitrary pieces."""
+    """Splits a stream of arbitrary pieces into lines and data."""
 
     def __init__(self, source: AsyncIterator[bytes]) -> None:
         self._source = source
@@ -227,7 +227,7 @@ class _Pieces:
         return not self._buffer and not await self._more()
 
     async def line(self, *, last: bool = False) -> bytes:
-        """Up to the next line end, which is taken away. :param last: the end of the body ends the line too."""
+        """The next line, without its line end. :param last: the end of the body ends the line too."""
         while (at := self._buffer.find(b"\n")) < 0:
             if len(self._buffer) > LINE_BYTES_MAX:
                 raise S3Error("IncompleteBody", "The body has no chunks")
@@ -239,7 +239,7 @@ class _Pieces:
         return line.removesuffix(b"\r")
 
     async def some(self, most: int) -> bytes:
-        """At least one byte, at most so many."""
+        """The next 1 to ``most`` bytes."""
         while not self._buffer:
             if not await self._more():
                 raise S3Error("IncompleteBody", "The body ends in the middle of a chunk")

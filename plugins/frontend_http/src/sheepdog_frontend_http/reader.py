@@ -1,4 +1,4 @@
-"""The data of one version of an object, from its first byte to its last, whatever becomes of the object meanwhile."""
+"""Reads one version of an object, even if the object is replaced or deleted meanwhile."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from sheepdog_frontend_http.tasks import one_error
 
 PIECE_BYTES = 1024 * 1024
 AHEAD = 3  # pieces that are read while others are sent
-CHECK_S = 1.0  # the blocks of a version stay for so long after ``keep`` began: not more than ``keeper.SETTLE_S``
+CHECK_S = 1.0  # the blocks of a version stay for this long after ``keep`` began; at most ``keeper.SETTLE_S``
 
 
 class Vanished(Exception):
-    """The version was given up while it was read. What was sent of it is right."""
+    """The version was freed while it was read. The data that was sent is correct."""
 
 
 def pieces(onode: Onode, start: int, length: int) -> Iterator[tuple[int, int, int]]:
@@ -37,7 +37,7 @@ def pieces(onode: Onode, start: int, length: int) -> Iterator[tuple[int, int, in
 
 
 class _Piece:
-    """One that is being read."""
+    """A read in flight."""
 
     def __init__(self) -> None:
         self.data: Buffer | None = None
@@ -51,10 +51,10 @@ class _Piece:
 async def feed(
     container: Container, found: Found, start: int, length: int, write: Callable[[Buffer], Awaitable[None]]
 ) -> None:
-    """The bytes of the range have been written.
+    """Reads the range and passes its bytes to ``write``.
 
     :param found: as ``Container.whole`` gives it. No await since it was found, or inside ``Container.reads``.
-    :raises Vanished: they cannot be had any more.
+    :raises Vanished: the version's blocks were freed.
     """
     onode = found.onode
     if onode.inline:
@@ -90,16 +90,16 @@ async def feed(
 
 
 async def keep(container: Container, onode: Onode) -> bool:
-    """The blocks of this version have been its own up to now. Returns whether they stay so for ``CHECK_S``.
+    """Checks that this version still owns its blocks. Returns whether it will keep them for ``CHECK_S``.
 
-    :raises Vanished: they have not.
+    :raises Vanished: it has lost them.
     """
     now = await container.find(onode.name)
     if now is not None and (now.onode.extents, version(now.onode)) == (onode.extents, version(onode)):
         return True
     name = garbage_name(onode.extents)
     waste = await container.find(name)
-    if waste is None or waste.onode.metadata.get("of") != version(onode):  # also when it is about to go
+    if waste is None or waste.onode.metadata.get("of") != version(onode):  # also when it is condemned
         raise Vanished(f"an object of {container.name} was deleted while it was read")
     try:
         await container.touch(waste)

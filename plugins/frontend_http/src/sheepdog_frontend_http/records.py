@@ -44,12 +44,12 @@ class Records:
                 await (self.remove(map_, name) if content is None else self.write(map_, name, content))
 
     async def write(self, map_: HeldMap, name: bytes, content: bytes) -> None:
-        """The record has this content, or after a failure the old one."""
+        """Writes the record. After a failure it may still have its old content."""
         block = pack_record(name, content)
         async with self._names.all([name]):
             look = await self._directory.look(name)
             slot = look.found[0] if look.found else await self._directory.place(name, look)
-            self._directory.pin(slot)  # no journal would bridge this block for an onode behind it
+            self._directory.pin(slot)  # no journal would bridge this block for an onode after it
             try:
                 await map_.add([slot])
                 await insist(lambda: self._volume.create(slot, block), map_)
@@ -58,7 +58,7 @@ class Records:
             await self._directory.reachable(slot)
 
     async def remove(self, map_: HeldMap, name: bytes) -> None:
-        """There is no such record."""
+        """Removes the record if it exists."""
         async with self._names.all([name]):
             if (found := await self._directory.find(name)) is not None:
                 try:

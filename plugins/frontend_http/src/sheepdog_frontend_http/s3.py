@@ -1,4 +1,4 @@
-"""S3: who asks for what, and how refusals look."""
+"""Authenticates and dispatches S3 requests, and turns errors into responses."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class S3:
         self._expire = expire
 
     async def serve(self, request: Request, answer: Answer) -> None:
-        """The request has its answer.
+        """Handles one request.
 
-        :raises ClientGone: the client does not take it, or it cannot be ended.
+        :raises ClientGone: the client does not read the response, or the response cannot be completed.
         """
         try:
             await self._serve(request, answer)
@@ -114,14 +114,14 @@ class S3:
         return False, parts[0].decode("utf-8", "replace"), parts[1]
 
     async def _allow_origin(self, request: Request, answer: Answer, account: str | None, bucket: str) -> None:
-        """The answer to a cross-origin request has the headers that the rules of the bucket give it."""
+        """Adds the CORS headers that the bucket's rules allow to the response to a cross-origin request."""
         if (origin := request.headers.get("origin")) and bucket:
             owners = [account] if account else await self._likely_owners(request)
             rules = await s3_cors.rules_of(self._accounts, owners, bucket)
             answer.add(s3_cors.allowed(rules, origin, request.method) or ([s3_cors.VARY] if rules else []))
 
     async def _likely_owners(self, request: Request) -> list[str]:
-        """The accounts whose bucket a request may mean that is not authenticated. Only a presigned URL names one."""
+        """The accounts that may own the bucket of an unauthenticated request. Only a presigned URL names one."""
         user = await self._users.by_access_key(_access_key(request.query))
         return [user.account] if user else await self._users.accounts()
 
@@ -131,7 +131,7 @@ def _access_key(query: Mapping[str, str]) -> str:
 
 
 def refusal_for(error: Exception, request: Request) -> S3Error:
-    """What the client is told of an error."""
+    """The S3 error that the client gets for an exception."""
     if isinstance(error, S3Error):
         return error
     if isinstance(error, (NoContainer, NoAccount)):
@@ -152,7 +152,7 @@ def refusal_for(error: Exception, request: Request) -> S3Error:
 
 
 async def refuse(request: Request, answer: Answer, error: S3Error) -> None:
-    """The client knows why not."""
+    """Sends the error response."""
     resource = unquote(request.path.decode("latin-1"), errors="replace")
     about = [("Code", error.code), ("Message", str(error)), ("Resource", resource), ("RequestId", answer.request_id)]
     await answer.whole(error.status, document("Error", about, namespace=False), error.headers, XML)

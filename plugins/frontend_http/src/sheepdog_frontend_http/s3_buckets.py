@@ -44,7 +44,7 @@ async def delete(call: Call) -> None:
 
 
 async def _check(call: Call) -> None:
-    """The bucket exists, and so does the object if the request names one."""
+    """Checks that the bucket exists, and the object too if the request names one."""
     async with call.open() as bucket:
         if call.key:
             present(await bucket.container.find(call.key))

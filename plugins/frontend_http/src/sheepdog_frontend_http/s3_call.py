@@ -43,7 +43,7 @@ class Call:
 
     @property
     def account(self) -> str:
-        """The one whose buckets the caller sees."""
+        """The account whose buckets the caller sees."""
         return self.identity.account
 
     @property
@@ -64,19 +64,19 @@ class Call:
         return Payload(self.request.body(), self.request.length, self.headers, self.signed, own_checksums=own_checksums)
 
     async def document(self, name: str, limit: int = DOCUMENT_BYTES_MAX, *, own_checksums: bool = True) -> Element:
-        """The body, which matches its checksums, as an XML document with that root."""
+        """Verifies the checksums of the body, and parses it as an XML document with that root."""
         return await parse_in_steps(await self.payload(own_checksums=own_checksums).whole(limit), name)
 
     async def reply(
         self, name: str, value: Iterable[tuple[str, Value]], headers: Iterable[tuple[str, str]] = ()
     ) -> None:
-        """The answer is this document."""
+        """Responds with this document."""
         await self.answer.whole(200, await document_in_steps(name, value), headers, XML)
 
     def number(self, name: str, default: int = 1000, most: int = 1000) -> int:
-        """A number of the query, cut down to ``most``.
+        """A numeric query parameter, limited to ``most``.
 
-        :raises S3Error: it is none.
+        :raises S3Error: it is not a number.
         """
         text = self.query.get(name, "") or str(default)
         if not re.fullmatch("[0-9]{1,10}", text):
@@ -85,14 +85,14 @@ class Call:
 
 
 def present(found: Found | None) -> Found:
-    """:raises S3Error: it is no complete object."""
+    """:raises S3Error: the object is missing or incomplete."""
     if found is None or not found.onode.complete:
         raise S3Error("NoSuchKey", "The specified key does not exist")
     return found
 
 
 def check_key(key: bytes) -> None:
-    """:raises S3Error: no object can be called so. That covers the names of hidden onodes and private records."""
+    """:raises S3Error: the key is invalid, as the names of hidden onodes and private records are."""
     if len(key) > OBJECT_NAME_BYTES_MAX:
         raise S3Error("KeyTooLongError", f"A key must not exceed {OBJECT_NAME_BYTES_MAX} bytes")
     try:
@@ -104,7 +104,7 @@ def check_key(key: bytes) -> None:
 
 
 def check_version(version: str | None) -> None:
-    """:raises S3Error: another version than the present one is meant."""
+    """:raises S3Error: the request names a version other than the current one."""
     if version and version != "null":
         raise S3Error("NoSuchVersion", "Bucket versioning is not supported")
 
@@ -116,7 +116,7 @@ def iso_date(modified: int) -> str:
 
 
 def parse_iso_date(text: str) -> float | None:
-    """Seconds since 1970; ``None`` for what is no date and time of ISO 8601."""
+    """Seconds since 1970, or ``None`` if the text is not an ISO 8601 date and time."""
     if not re.match(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T", text):
         return None
     try:

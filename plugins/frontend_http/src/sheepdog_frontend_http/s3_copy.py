@@ -43,7 +43,7 @@ async def copy(call: Call) -> None:
 
 
 async def _amend(call: Call, container: Container) -> Onode:
-    """The object has other metadata, and keeps its blocks."""
+    """Replaces the metadata of the object, and keeps its blocks."""
 
     def decide(old: Found | None) -> tuple[Onode, Buffer]:
         old = present(old)
@@ -83,7 +83,7 @@ def _source_name(call: Call) -> tuple[str, bytes]:
 
 @asynccontextmanager
 async def source(call: Call) -> AsyncIterator[tuple[Container, Found]]:
-    """The object that a copy is made from; it meets the conditions of the request, and stays inside the block."""
+    """Yields the source of a copy after checking the request's conditions. Its data stays during the block."""
     name, key = _source_name(call)
     async with call.accounts.bucket(call.account, name) as bucket:
         found = present(await bucket.container.load(key))

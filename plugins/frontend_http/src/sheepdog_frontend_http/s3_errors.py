@@ -1,4 +1,4 @@
-"""What S3 says when something is not done."""
+"""The error codes of S3."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class Form:
 
     @classmethod
     async def read(cls, request: Request) -> Form:
-        """:raises S3Error: the body is no form with a key and a file."""
+        """:raises S3Error: the body is not a form with a key and a file."""
         from multipart import MultipartError, parse_options_header
 
         kind, options = parse_options_header(request.headers.get("content-type", ""))
@@ -115,9 +115,9 @@ class Form:
         return fields | ({"x-amz-acl": fields["acl"]} if "acl" in fields else {})
 
     def check_policy(self, bucket: str, now: float) -> None:
-        """The form is what its policy allows; the size of the file is checked as it comes.
+        """Checks the form against its policy. The size of the file is checked later, as it arrives.
 
-        :raises S3Error: it is not, or the policy is not valid.
+        :raises S3Error: the form violates the policy, or the policy is invalid.
         """
         expires, conditions = _policy(self.fields["policy"])
         if now > expires:
@@ -140,7 +140,7 @@ class Form:
             raise S3Error("AccessDenied", f"The policy has no condition for the field {min(free)}")
 
     async def file(self) -> AsyncIterator[bytes]:
-        """The content of the file. Fields behind it are ignored, as S3 does."""
+        """The content of the file. Later fields are ignored, as in S3."""
         size = 0
         while (piece := await self._next()) is not None:
             size += len(piece)

@@ -77,7 +77,7 @@ async def versions(call: Call) -> None:
 
 
 async def _page(call: Call, start: bytes) -> tuple[Elements, list[Entry], Elements, bytes]:
-    """(what all forms say of a page, its objects, its common prefixes, its last name if another page follows)"""
+    """The elements that all listings share, the objects, the common prefixes, and the last name if more follow."""
     limit, prefix, encoding = call.number("max-keys"), _name(call, "prefix"), _encoding(call)
     async with call.open() as bucket:
         await bucket.index.refresh()

@@ -1,4 +1,4 @@
-"""What an object keeps besides its data, and how S3's headers and documents say it.
+"""The metadata of an object, and its form in S3's headers and documents.
 
 The keys of an onode's metadata are the headers of ``STORED``, and: ``user`` (user metadata), ``tags``, ``sums``
 (checksums by kind), ``upload`` (the multipart upload that made it) and ``parts`` (runs of [size, count]).
@@ -28,9 +28,9 @@ TAG_VALUE_MAX: Final = 256
 
 
 def metadata_of(headers: Mapping[str, str]) -> Metadata:
-    """What an object keeps of the headers that it came with.
+    """The metadata that is stored from the headers of an upload.
 
-    :raises S3Error: it is too much, or the tags are not valid.
+    :raises S3Error: it is too large, or the tags are not valid.
     """
     kept: Metadata = {name: headers[name] for name in STORED if headers.get(name)}
     if "aws-chunked" in kept.get("content-encoding", "").lower():
@@ -45,7 +45,7 @@ def metadata_of(headers: Mapping[str, str]) -> Metadata:
 def updated(metadata: Metadata, **changes: object) -> Metadata:
     """The metadata with other values for some keys; an empty value removes its key.
 
-    The sizes of parts give way if there is no room for everything.
+    The sizes of the parts are dropped if there is no room for everything.
 
     :raises S3Error: there is no room for the rest either.
     """

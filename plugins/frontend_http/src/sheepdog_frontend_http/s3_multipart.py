@@ -1,7 +1,7 @@
-"""S3's uploads in parts: each part is stored as it comes, and the object is made of their blocks without copying.
+"""S3's multipart uploads. Each part is stored as it arrives, and the object takes over their blocks without a copy.
 
-An upload is a hidden onode (``hidden.MULTIPART``) whose data says for which object it is; its parts are hidden onodes
-behind it. They can come through any sheep, in any order, and again.
+An upload is a hidden onode (``hidden.MULTIPART``) whose data names its object. Its parts are hidden onodes whose names
+begin with the upload's. They can arrive through any sheep, in any order, and more than once.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from sheepdog_frontend_http.tasks import for_each
 from sheepdog_frontend_http.upload import Content, discard, received
 from sheepdog_frontend_http.xmltext import Value, only
 
-PART_BYTES_MIN: Final = 5 * 1024 * 1024  # but for the last one
+PART_BYTES_MIN: Final = 5 * 1024 * 1024  # except for the last part
 ATTEMPTS_MAX: Final = 3  # to complete an upload whose parts are being replaced
 CHECKSUM_ELEMENTS: Final = {f"Checksum{kind.upper()}": kind for kind in checksums.KINDS}
 
@@ -55,7 +55,7 @@ class Multipart:
 
     @property
     def id(self) -> str:
-        """As clients know it."""
+        """The upload id that clients use."""
         return self.head.onode.name.removeprefix(MULTIPART).decode()
 
     @property
@@ -187,7 +187,7 @@ async def _commit_part(
 
 
 async def complete(call: Call) -> None:
-    """CompleteMultipartUpload: the parts are one object, and the upload is over."""
+    """CompleteMultipartUpload: joins the parts into one object, and ends the upload."""
     root = only(await call.document("CompleteMultipartUpload", own_checksums=False), "Part")
     if not 0 < len(root) <= PARTS_MAX:
         raise S3Error("MalformedXML", f"An upload must be completed with 1 to {PARTS_MAX} parts")
@@ -200,7 +200,7 @@ async def complete(call: Call) -> None:
     made = None
     async with call.open() as bucket:
         for _ in range(ATTEMPTS_MAX - 1):
-            with suppress(Changed, Vanished):  # the next attempt says what has become of the upload or of a part
+            with suppress(Changed, Vanished):  # the next attempt reports what happened to the upload or the part
                 made = await _complete(call, bucket.container, wanted)
                 break
         made = made or await _complete(call, bucket.container, wanted)
@@ -224,7 +224,7 @@ async def _complete(call: Call, container: Container, wanted: Sequence[Listed]) 
     try:
         upload = await _upload(container, call)
     except S3Error:
-        # A client that heard no answer asks again.
+        # A client that got no response repeats its request.
         there = await container.find(call.key)
         if there is None or there.onode.metadata.get("upload") != call.query["uploadId"]:
             raise
@@ -258,7 +258,7 @@ async def _complete(call: Call, container: Container, wanted: Sequence[Listed]) 
 
 
 def _md5_of(etags: Sequence[str]) -> bytes:
-    """The MD5 of an object whose parts have these ETags; empty if they are no MD5s."""
+    """The MD5 of an object whose parts have these ETags; empty if they are not hexadecimal."""
     try:
         return md5(bytes.fromhex("".join(etags)), usedforsecurity=False).digest()
     except ValueError:
@@ -266,7 +266,7 @@ def _md5_of(etags: Sequence[str]) -> bytes:
 
 
 async def _parts(container: Container, upload: Multipart, wanted: Sequence[Listed]) -> list[Found]:
-    """:raises S3Error: one of them did not come, or is another one."""
+    """:raises S3Error: a listed part is missing, or has another ETag or checksum."""
     found: dict[int, Found] = {}
 
     async def look(listed: Listed) -> None:
@@ -327,7 +327,7 @@ def _check_whole(call: Call, onode: Onode) -> None:
 
 
 def joined(onodes: Sequence[Onode]) -> tuple[Extent, ...]:
-    """The blocks of several, one behind the other."""
+    """Concatenates the extents of several onodes."""
     made: list[Extent] = []
     for onode in onodes:
         for one in onode.extents:
@@ -343,10 +343,10 @@ def joined(onodes: Sequence[Onode]) -> tuple[Extent, ...]:
 
 
 async def abort(call: Call) -> None:
-    """AbortMultipartUpload: the upload is over, and its space is free soon."""
+    """AbortMultipartUpload: ends the upload and frees its parts."""
     async with call.open() as bucket:
         upload = await _upload(bucket.container, call)
-        if not await bucket.container.release(upload.head):  # from now on the keeper takes its parts for orphans
+        if not await bucket.container.release(upload.head):  # the keeper now treats its parts as orphans
             raise _no_upload()
         await bucket.index.refresh()
         for entry in await bucket.index.hidden(upload.head.onode.name + b"/"):

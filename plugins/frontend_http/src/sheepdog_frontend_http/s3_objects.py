@@ -109,17 +109,17 @@ async def put(call: Call) -> None:
 
 
 async def store(call: Call, payload: Payload, metadata: Metadata) -> Onode:
-    """The payload is the new version of the object."""
+    """Stores the payload as the new version of the object."""
     async with call.open() as bucket:
         container = bucket.container
         if "if-match" in call.headers or "if-none-match" in call.headers:
-            check_write(call.headers, await container.find(call.key))  # before all the data comes
+            check_write(call.headers, await container.find(call.key))  # fails early, before the data is received
         async with received(container, payload.data(), payload.digests, expected=payload.length) as content:
             return await commit(call, container, content, updated(metadata, sums=payload.verify()))
 
 
 async def commit(call: Call, container: Container, content: Content, metadata: Metadata) -> Onode:
-    """The content is the new version of the object, if the conditions of the request allow it."""
+    """Makes the content the new version of the object, if the conditions of the request allow it."""
     made = content.onode(container, call.key, metadata=metadata)
 
     def decide(old: Found | None) -> tuple[Onode, Buffer]:
@@ -134,7 +134,7 @@ async def commit(call: Call, container: Container, content: Content, metadata: M
 
 
 async def delete(call: Call) -> None:
-    """DeleteObject: there is no such object, whether or not there was."""
+    """DeleteObject. It also succeeds if the object does not exist."""
     async with call.open() as bucket:
         await _remove(bucket.container, call.key, call.headers)
     await call.answer.whole(204)

@@ -83,7 +83,7 @@ class Operation:
     """One operation.
 
     :param request: method and target, as in ``PUT object``.
-    :param chosen_by: the query parameter that tells it from others of that method and target.
+    :param chosen_by: the query parameter that distinguishes it from others of that method and target.
     """
 
     name: str

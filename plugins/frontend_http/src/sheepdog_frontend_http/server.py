@@ -80,7 +80,7 @@ class Application:
         self._clock = services.clock
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request."""
+        """Handles one request."""
         request_id = f"{self._random.getrandbits(64):016X}"
         answer = Answer(send, str(scope["method"]), request_id)
         began = self._clock.monotonic()

@@ -37,7 +37,7 @@ EMPTY_CRC32 = ("x-amz-checksum-crc32", "AAAAAA==")
 
 @dataclass(frozen=True, slots=True)
 class Signed:
-    """A request whose signature is right.
+    """A request with a valid signature.
 
     :param key: to sign chunks with; ``seed`` is the signature before the first one.
     """
@@ -121,7 +121,7 @@ async def check_form(fields: Mapping[str, str], users: Users) -> HttpUser:
 
 
 def _plain(user: HttpUser) -> Signed:
-    """Signed in the old way, which knows no signatures of chunks."""
+    """A request with a version 2 signature, which has no chunk signatures."""
     return Signed(user, "", "", b"", "")
 
 
@@ -223,7 +223,7 @@ def string_to_sign(date: str, scope: Sequence[str], request: str) -> str:
 
 
 def signing_key(secret: str, scope: Sequence[str]) -> bytes:
-    """For one day, region and service."""
+    """The signing key for one day, region and service."""
     key = b"AWS4" + secret.encode()
     for part in scope:
         key = _mac(key, part)

@@ -29,7 +29,7 @@ SIGNED: Final = frozenset((
 
 
 async def check_query(request: Request, headers: Mapping[str, str], hosted: str, users: Users, now: float) -> HttpUser:
-    """Who has made the presigned URL.
+    """The user who has signed the presigned URL.
 
     :raises S3Error: the signature is wrong or too old.
     """
@@ -43,7 +43,7 @@ async def check_query(request: Request, headers: Mapping[str, str], hosted: str,
 
 
 async def check_header(request: Request, headers: Mapping[str, str], hosted: str, users: Users, now: float) -> HttpUser:
-    """Who has signed the request.
+    """The user who has signed the request.
 
     :raises S3Error: the signature is wrong or too old.
     """

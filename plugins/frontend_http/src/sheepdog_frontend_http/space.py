@@ -1,9 +1,9 @@
-"""Which blocks of a container's data volume are free, kept so that a crash at any moment loses none.
+"""The crash-safe allocator of the blocks of a container's data volume.
 
-Every block in use belongs to exactly one onode of the container, perhaps a hidden one. Taking and freeing blocks
-touches the table of free space, the volume's map and that onode. What is being done is written down first (``Intent``),
-and whoever is next to hold the volume ends it. A sheep that has left the cluster for a moment has lost its hold, and
-its blocks may belong to another object by then. So each step first checks the hold (``check_held``).
+Every block in use belongs to exactly one onode of the container, which may be hidden. Allocating and freeing blocks
+changes the free table, the volume's block map and that onode. Each operation is recorded first (``Intent``), and the
+next sheep to hold the volume resolves it if it was interrupted. A sheep that has briefly left the cluster has lost its
+hold, and its blocks may belong to another object by then. So each step first checks the hold (``check_held``).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ OwnerOf = Callable[[int, int], Awaitable[Sequence[Extent]]]
 """``await owner_of(slot, change)``: what that hidden onode owns; nothing if it is gone."""
 
 Remove = Callable[[int, int], Awaitable[None]]
-"""``await remove(slot, change)``: that hidden onode is gone."""
+"""``await remove(slot, change)`` removes that hidden onode."""
 
 
 class Space:
@@ -37,12 +37,12 @@ class Space:
         self._owner_of = owner_of
         self._remove = remove
         self._lock = anyio.Lock()
-        self._turn = 0  # of the volume, that the table was read in; 0: it must be read
+        self._turn = 0  # the hold in which the table was read; 0 if it must be read again
         self._table = FreeTable()
 
     @staticmethod
     async def format(volume: Hypervolume) -> None:
-        """Everything is free."""
+        """Initialises the volume with all blocks free."""
         await volume.create(0, FreeTable().pack())
         async with volume.hold() as map_:
             await map_.add([0])
@@ -50,11 +50,11 @@ class Space:
     async def take(
         self, count: int, after: int, slot: int, change: int, claim: Callable[[int, int, HeldMap], Awaitable[None]]
     ) -> tuple[int, int]:
-        """(first block, blocks) that belong to an onode now: neighbours, at most ``count``.
+        """Allocates at most ``count`` consecutive blocks for an onode. Returns the first block and their number.
 
-        :param after: a block that the file would go on with.
+        :param after: the block that would continue the object's last extent.
         :param slot: of the onode, ``change`` its number.
-        :param claim: writes them down there, unless the hold is lost by then.
+        :param claim: records the blocks in the onode, unless the hold is lost by then.
         :raises StoreFull: none is free.
         """
         async with self.holding() as map_:
@@ -71,7 +71,7 @@ class Space:
         return first, taken
 
     async def free(self, slot: int, change: int) -> None:
-        """The blocks of a condemned hidden onode are free, and it is gone.
+        """Frees the blocks of a condemned hidden onode, and removes the onode.
 
         Several sheep may call this for one onode. Blocks are removed only while the allocator is held and the onode is
         known to own them, because they may belong to another object as soon as the first caller has finished.
@@ -102,20 +102,20 @@ class Space:
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[HeldMap]:
-        """This task alone takes and frees blocks inside the block, and no earlier attempt is half done.
+        """Gives this task exclusive use of the allocator, after resolving any interrupted operation.
 
         The block is not cancelled with its caller, so none of its writes can land after it.
         """
         async with self._lock, self.volume.hold() as map_:
             with anyio.fail_after(HOLD_S, shield=True):
-                turn, self._turn = self._turn, 0  # until it has gone well
+                turn, self._turn = self._turn, 0  # a failure forces a reload
                 if map_.turn != turn:
                     await self._take_over(map_)
                 yield map_
                 self._turn = map_.turn
 
     async def _take_over(self, map_: HeldMap) -> None:
-        """The table as it is stored; what somebody left half done is ended."""
+        """Loads the stored table, and completes or rolls back an interrupted operation."""
         head = await self.volume.read(0, 0, PAGE_BYTES)
         if head is None:
             raise StoreFull(f"volume {self.volume.name} has no table of free space")
@@ -139,7 +139,7 @@ class Space:
         await self.volume.write(0, INTENT_AT, NO_INTENT if intent is None else intent.pack())
 
     async def _save(self, map_: HeldMap, intent: Intent) -> None:
-        """The table is stored, as a whole or not at all."""
+        """Stores the table atomically."""
         check_held(map_)
         packed = self._table.pack()
         if len(packed) <= PAGE_BYTES:

@@ -1,6 +1,7 @@
 """The stored index of a container: its names in order, as of one generation of the container's log.
 
-The index is a cache. The onodes are the truth, and an index that is missing, damaged or too old is built from them.
+The index is a cache. The onodes are authoritative, and an index that is missing, damaged or too old is rebuilt from
+them.
 
 *Leaves* hold the entries of consecutive ranges of names, and are never changed. The *root* lists the leaves, and holds
 the *changes* that some leaf does not include yet. Changes are kept by slot, because the log has no names: a change
@@ -142,7 +143,7 @@ class StoredIndex:
         return entries
 
     async def checkpoint(self, map_: HeldMap, stored: Root | None, root: Root) -> Root:
-        """``root`` has replaced ``stored``, after some leaves have taken over its changes. Returns it as it is then.
+        """Merges the changes of ``root`` into some leaves, and stores it in place of ``stored``. Returns the new root.
 
         :raises Damaged: a leaf is missing.
         """
@@ -171,7 +172,7 @@ class StoredIndex:
         replaced = {leaf.number for leaf in (stored.leaves if stored else ())} - {leaf.number for leaf in leaves}
         changes = {slot: change for slot, change in root.changes.items() if change[0] > oldest}
         if fresh:
-            # The coming leaves count as retired at first, so that a crash leaves none of them behind for good.
+            # The new leaves are first stored as retired, so that a crash cannot leak them.
             await self._write_root(map_, replace(stored or Root(-1), retired=list(fresh)))
             await for_each(fresh, lambda number: self._write_leaf(map_, number, fresh[number]))
         made = Root(root.generation, leaves, changes, sorted(replaced))

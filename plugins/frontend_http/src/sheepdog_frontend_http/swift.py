@@ -67,9 +67,9 @@ class Swift:
         self._options = options
 
     async def serve(self, request: Request, answer: Answer) -> None:
-        """The request has its answer.
+        """Handles one request.
 
-        :raises ClientGone: nobody takes it, or it cannot be ended.
+        :raises ClientGone: the client does not read the response, or the response cannot be completed.
         """
         try:
             await self._serve(request, answer)
@@ -109,7 +109,7 @@ class Swift:
         else:
             await self._object(request, answer, account, container, name)
 
-    # ---- who
+    # ---- authentication
 
     async def _authenticate(self, request: Request, answer: Answer) -> None:
         """Version 1 of Swift's authentication: name and key for a token and an address."""
@@ -261,7 +261,7 @@ def _target(path: bytes) -> tuple[str, str, bytes]:
 
 
 def refusal_for(error: Exception, request: Request) -> Refused:
-    """The answer to what went wrong."""
+    """The Swift error that the client gets for an exception."""
     if isinstance(error, Refused):
         return error
     if isinstance(error, NoContainer):
@@ -319,7 +319,7 @@ def _date(seconds: float) -> str:
 
 
 def upload_name(name: bytes) -> bytes:
-    """Of the hidden onode that an upload to this object has, so that there is one at a time."""
+    """The name of the hidden onode for an upload to this object, which allows only one upload at a time."""
     return UPLOAD + b"to/" + sha256(name).hexdigest().encode()
 
 
@@ -411,7 +411,7 @@ async def _put(request: Request, container: Container, name: bytes) -> Onode:
 
 
 async def _append(request: Request, container: Container, name: bytes) -> Onode:
-    """The data is at the end of an incomplete object, which there may not have been."""
+    """Appends the body to an incomplete object, which is created if it does not exist."""
     metadata = _metadata(request)
     own = await claim(container, upload_name(name), _refuse_second)
     async with uploading(container, claim=own, inline=False) as upload:
@@ -420,7 +420,7 @@ async def _append(request: Request, container: Container, name: bytes) -> Onode:
             raise Refused(409, "The object is complete: nothing can be appended")
         kept = before.onode.extents if before else ()
         if kept and kept[-1].length % BLOCK_BYTES:
-            # The last block has room: it is written anew, together with what comes.
+            # The last block is not full, so it is written again together with the new data.
             last = kept[-1]
             tail = last.length % BLOCK_BYTES
             data = await container.data.read(last.start + last.count - 1, 0, tail)
@@ -450,7 +450,7 @@ async def _append(request: Request, container: Container, name: bytes) -> Onode:
 
 
 async def _end(container: Container, name: bytes) -> None:
-    """The object is complete."""
+    """Marks the object as complete."""
 
     def decide(old: Found | None) -> tuple[Onode, Buffer]:
         if old is None:

@@ -1,4 +1,4 @@
-"""Helpers for tasks that run side by side."""
+"""Helpers for concurrent tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def check_held(map_: HeldMap) -> None:
-    """No other sheep has held the volume since this hold began. A sheep loses its holds when it leaves the cluster.
+    """Checks that the hold on the volume is still valid. A sheep loses its holds when it leaves the cluster.
 
     :raises SheepdogError: the hold is lost, so whatever was read under it may be outdated.
     """
@@ -23,7 +23,7 @@ def check_held(map_: HeldMap) -> None:
 
 @contextmanager
 def one_error() -> Iterator[None]:
-    """The first error of a task group leaves the block as it was raised, without the group around it."""
+    """Unwraps the exception group of a task group, and raises its first error."""
     try:
         yield
     except BaseExceptionGroup as group:
@@ -34,7 +34,7 @@ def one_error() -> Iterator[None]:
 
 
 async def for_each(items: Collection[T], work: Callable[[T], Awaitable[object]], at_once: int = 16) -> None:
-    """``work`` has run for every item, at most ``at_once`` at a time.
+    """Runs ``work`` for every item, at most ``at_once`` at a time.
 
     After a failure no further item is started, and the first error is raised when the running ones have ended. They are
     not cancelled, because a cancelled write may still reach the disks after the caller has released its locks.

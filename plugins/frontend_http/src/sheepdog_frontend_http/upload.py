@@ -1,8 +1,8 @@
-"""Data on its way into a container, of any length, in little memory.
+"""Streams data of any length into a container, with bounded memory.
 
-Small objects stay in memory until their onode is written. Larger ones go into blocks of the data volume as they come;
-the blocks belong to a hidden onode (``UPLOAD``) meanwhile. If the upload ends early it takes them along; if its sheep
-dies the keeper of another one does that (``keeper``), once no sheep has touched the hidden onode for a while.
+Small objects stay in memory until their onode is written. Larger ones are written to blocks of the data volume as they
+arrive, and a hidden onode (``UPLOAD``) owns the blocks meanwhile. An upload that fails frees them. If its sheep dies,
+another sheep's ``keeper`` frees them once the hidden onode has not been touched for a while.
 
 A touch is thus a lease on the blocks. The upload starts a write only while the write is sure to end within the lease.
 """
@@ -26,13 +26,13 @@ from sheepdog_frontend_http.hidden import UPLOAD
 from sheepdog_frontend_http.layout import BLOCK_BYTES, INLINE_BYTES_MAX, Extent, Onode
 from sheepdog_frontend_http.tasks import one_error
 
-BLOCKS_FIRST = 4  # taken at once, twice as many each time
+BLOCKS_FIRST = 4  # in the first allocation; each later one is twice as large
 BLOCKS_MORE_MAX = 256
-WRITES_MAX = 2  # blocks of one upload on their way to the disks
+WRITES_MAX = 2  # block writes in flight for one upload
 HASH_HERE_BYTES = 64 * 1024  # less is hashed at once, without a worker thread
 STORE_S = 25.0  # for one block
-TOUCH_S = 8.0  # the hidden onode is touched so often, for other sheep to see that the upload goes on
-LEASE_S = 30.0  # writes start for so long after a touch; with STORE_S that is less than ``keeper.SILENCE_S``
+TOUCH_S = 8.0  # the interval of touches, which show other sheep that the upload is alive
+LEASE_S = 30.0  # a write may start this long after a touch; with STORE_S that is less than ``keeper.SILENCE_S``
 CLEANUP_S = 30.0
 
 
@@ -56,7 +56,7 @@ class Content:
 
 
 class Upload:
-    """Takes data piece by piece. Made by ``uploading``."""
+    """Receives data piece by piece. Made by ``uploading``."""
 
     def __init__(
         self,
@@ -77,8 +77,8 @@ class Upload:
         self._expected = expected
         self._buffer = bytearray()
         self._size = 0
-        self._free: list[int] = []  # blocks that are ours and not written yet, the next one last
-        self._extents: list[Extent] = []  # that are ours
+        self._free: list[int] = []  # allocated blocks that are not written yet, the next one last
+        self._extents: list[Extent] = []  # allocated for this upload
         self._used = 0  # how many of their blocks have data
         self._more = BLOCKS_FIRST
         self._writes = anyio.Semaphore(WRITES_MAX)
@@ -88,7 +88,7 @@ class Upload:
         self._finished = False
 
     async def write(self, data: Buffer) -> None:
-        """More data. It may be reused after the call."""
+        """Adds data. The caller may reuse the buffer after the call."""
         view = memoryview(data)
         self._size += len(view)
         while len(view):
@@ -99,15 +99,15 @@ class Upload:
             view = view[room:]
 
     async def finish(self) -> Content:
-        """All data has been hashed, and what does not fit an onode is stored; the digests are final."""
+        """Hashes the remaining data, stores it unless it fits into an onode, and waits for all writes."""
         if self._inline and not self._extents and len(self._buffer) <= INLINE_BYTES_MAX:
             await self._hash(self._buffer)
         elif self._buffer:
             await self._send()
-        for _ in range(WRITES_MAX):  # all of them have ended
+        for _ in range(WRITES_MAX):  # waits for the writes in flight
             await self._writes.acquire()
         async with self._owning:
-            self._finished = True  # from here on the hidden onode is the commit's
+            self._finished = True  # from here on only the commit changes the hidden onode
         extents: list[Extent] = []
         blocks, size = self._used, self._size
         for one in self._extents:
@@ -119,7 +119,7 @@ class Upload:
         return Content(self._size, self._md5.digest(), b"" if extents else self._buffer, tuple(extents), self.source)
 
     async def _send(self) -> None:
-        """What is in the buffer is on its way."""
+        """Starts to write the buffer to the next block."""
         block, self._buffer = self._buffer, bytearray()
         if not self._free:
             await self._take()
@@ -134,7 +134,7 @@ class Upload:
             while self._container.services.clock.monotonic() - self._touched > LEASE_S:
                 async with self._owning:
                     await self._renew()
-            # If the upload ends early its blocks go to others: nothing may be on its way to them then.
+            # The write is shielded, because a failed upload frees its blocks, and no write may then be in flight.
             with anyio.fail_after(STORE_S, shield=True):
                 await insist(lambda: self._container.data.create(number, block))
         self._writes.release()
@@ -153,7 +153,7 @@ class Upload:
     # ---- the hidden onode
 
     async def _take(self) -> None:
-        """More blocks are ours."""
+        """Allocates more blocks."""
         container = self._container
         async with self._owning:
             if self.source is None:
@@ -208,12 +208,12 @@ async def uploading(
     claim: Found | None = None,
     expected: int = 0,
 ) -> AsyncIterator[Upload]:
-    """An upload inside the block. What it has stored by the end of the block and no object has taken over goes.
+    """Yields an upload. At the end, the blocks that no object has taken over are freed.
 
     :param digests: get all data, too.
     :param inline: small objects may be kept in their onode.
     :param claim: a hidden onode that was made for this upload.
-    :param expected: bytes that will come, 0 if nobody knows.
+    :param expected: the length of the data, or 0 if it is unknown.
     """
     upload: Upload | None = None
     try:
@@ -239,9 +239,9 @@ async def received(
     claim: Found | None = None,
     expected: int | None = None,
 ) -> AsyncIterator[Content]:
-    """All the pieces, inside the block; the digests are final. As ``uploading``, and small ones take no tasks.
+    """Uploads all the pieces and yields the content. Like ``uploading``, but a small body needs no tasks.
 
-    :param expected: bytes that will come, ``None`` if nobody knows.
+    :param expected: the length of the data, or ``None`` if it is unknown.
     """
     if inline and claim is None and expected is not None and expected <= HASH_HERE_BYTES:
         data = bytearray()
@@ -259,9 +259,9 @@ async def received(
 
 
 async def claim(container: Container, name: bytes, check: Callable[[Found | None], None] | None = None) -> Found:
-    """A new hidden onode of that name is there, which owns nothing yet.
+    """Creates a hidden onode of that name, without blocks.
 
-    :param check: raises if the one that there may be forbids it.
+    :param check: gets the existing onode, if any, and raises to forbid replacing it.
     """
 
     def decide(old: Found | None) -> tuple[Onode, Buffer]:
@@ -275,7 +275,7 @@ async def claim(container: Container, name: bytes, check: Callable[[Found | None
 
 
 async def discard(container: Container, found: Found) -> None:
-    """A hidden onode is gone, and its blocks are free. If that cannot be done now the keeper does it later."""
+    """Removes a hidden onode and frees its blocks. If that fails, the keeper does it later."""
     with anyio.move_on_after(CLEANUP_S, shield=True), suppress(SheepdogError, TimeoutError, Gone):
         if await container.at(found.slot) is not None:  # usually a commit has taken it
             await container.release(found)

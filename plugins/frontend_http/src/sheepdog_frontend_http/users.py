@@ -1,4 +1,4 @@
-"""Who asks, and what he may do."""
+"""The users of the HTTP service, and their permissions."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from sheepdog.api import Clock, HttpUser, SheepdogError, Volumes, read_http_user
 logger = logging.getLogger(__name__)
 
 ACCOUNT = "s3"  # of anonymous S3 clients
-FRESH_S = 2.0  # a user who was removed is refused after so long at the latest
-STALE_S = 300.0  # the list is used for so long while it cannot be read
+FRESH_S = 2.0  # a removed user is refused after this long at the latest
+STALE_S = 300.0  # the cached list is used for this long while it cannot be read
 TOKEN_S = 24 * 3600
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who asks.
+    """The authenticated sender of a request.
 
-    :param account: the one whose containers he sees; empty: any.
+    :param account: the account whose containers it can access; empty for any.
     """
 
     name: str
@@ -33,7 +33,7 @@ class Identity:
 
 
 class Users:
-    """The users of the cluster, as of a moment ago."""
+    """A cache of the cluster's HTTP users."""
 
     def __init__(self, volumes: Volumes, clock: Clock) -> None:
         self._volumes = volumes
@@ -69,16 +69,16 @@ class Users:
         """For Swift: ``NAME`` or ``ACCOUNT:NAME``."""
         return next((user for user in await self.all() if name in (user.name, f"{user.account}:{user.name}")), None)
 
-    # ---- tokens: every sheep knows them, because they are signed and not stored
+    # ---- tokens: they are signed and not stored, so every sheep can verify them
 
     def token(self, user: HttpUser) -> str:
-        """What proves for ``TOKEN_S`` that the user has shown his key."""
+        """A token that authenticates the user for ``TOKEN_S``."""
         expires = int(self._clock.time()) + TOKEN_S
         text = f"{expires}:{user.name}"
         return f"AUTH_tk{urlsafe_b64encode(text.encode()).decode()}.{_sign(user, text)}"
 
     async def by_token(self, token: str) -> HttpUser | None:
-        """Whose token it is."""
+        """The user of a valid token, or ``None``."""
         encoded, _, signature = token.removeprefix("AUTH_tk").partition(".")
         try:
             text = urlsafe_b64decode(encoded.encode()).decode()

@@ -1,4 +1,4 @@
-"""XML as S3 speaks it. Names of objects are any text, so whatever has a meaning in XML is written as a number."""
+"""Writes and parses S3's XML. Object names can be any text, so special characters become numeric references."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def _whole(name: str, inside: str, namespace: bool) -> bytes:
 
 
 def _refuse(*_: object) -> None:
-    """Declarations are refused: with them a small document can stand for a huge one."""
+    """Refuses a DOCTYPE, whose entities could expand a small document into a huge one."""
     raise S3Error("MalformedXML", "The document must not have a DOCTYPE")
 
 
 def parse(data: bytes, name: str) -> Element:
     """The root of a small document, without namespaces.
 
-    :raises S3Error: it is no XML, or another document.
+    :raises S3Error: it is not valid XML, or has another root.
     """
     *_, root = _parsing(data, name)
     assert root is not None, "the last step gives it"
