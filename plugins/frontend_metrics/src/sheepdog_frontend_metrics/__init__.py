@@ -1,4 +1,4 @@
-"""What a sheep counts and measures, for Prometheus: ``sheep --metrics [HOST:]PORT``."""
+"""Exports the metrics of a sheep to Prometheus: ``sheep --metrics [HOST:]PORT``."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ SHEEPDOG_API = (1, 2)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """A port for Prometheus; ``options`` as docs/monitoring.md tells.
+    """A port for Prometheus, with the ``options`` that docs/monitoring.md describes.
 
-    :raises ConfigError: the options make no sense.
+    :raises ConfigError: the options are invalid.
     """
     # Imported late: listing plugins must not pay for libraries.
     from sheepdog_frontend_metrics.options import parse

@@ -1,7 +1,7 @@
 """The text that Prometheus reads, written by its own library in small pieces.
 
-All of it at once would keep the event loop, or the interpreter if a thread did it, for tens of milliseconds where there
-are many volumes. So the loop serves others between two pieces.
+With many volumes, writing it all at once would block the event loop for tens of milliseconds, and a thread would hold
+the GIL as long. So the loop runs other tasks between the pieces.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ async def write(
     """The lines of an answer, in order.
 
     :param cluster: as for ``families``.
-    :param process: tells memory, CPU time and open files of this process.
+    :param process: collects the memory, CPU time and open files of this process.
     :param space: what ``Overview.space`` has returned.
     """
     pieces: list[bytes] = []
     last = ""
     for metric in chain(process.collect(), families(now, cluster), space_families(space)):
         piece = generate_latest(_One(metric))
-        if metric.name == last:  # goes on: HELP and TYPE may stand there once
+        if metric.name == last:  # a continuation: HELP and TYPE may appear only once
             piece = piece.split(b"\n", 2)[2]
         last = metric.name
         pieces.append(piece)

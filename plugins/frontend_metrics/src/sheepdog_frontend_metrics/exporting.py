@@ -1,4 +1,4 @@
-"""From the spans of a sheep to the OpenTelemetry SDK, which sends them. Needs the extra ``traces``."""
+"""Passes the spans of a sheep to the OpenTelemetry SDK, which sends them. Needs the extra ``traces``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class Exporting:
-    """To one collector."""
+    """Exports spans to one collector."""
 
     def __init__(self, endpoint: str, now: Callable[[], float]) -> None:
         logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # it would fill the log; see below
@@ -31,7 +31,7 @@ class Exporting:
         self._resources: dict[str, Resource] = {}
 
     def send(self, span: Span) -> None:
-        """The span is in the queue, or forgotten if that is full."""
+        """Queues the span, or drops it if the queue is full."""
         resource = self._resources.get(span.node)
         if resource is None:
             words = {"service.name": "sheepdog", "service.instance.id": span.node}
@@ -52,12 +52,12 @@ class Exporting:
         )
 
     def end(self) -> None:
-        """What is in the queue was sent, if the collector takes it. May block."""
+        """Sends the queued spans, if the collector accepts them. May block."""
         self._processor.shutdown()  # type: ignore[no-untyped-call]  # of the SDK
 
 
 class _Exporter(SpanExporter):
-    """The standard one, of which the log hears once in a while that it fails, in one line. Runs on its own thread."""
+    """The standard exporter, with a rate-limited one-line warning for failures. Runs on its own thread."""
 
     def __init__(self, endpoint: str, now: Callable[[], float]) -> None:
         self._exporter = OTLPSpanExporter(endpoint=endpoint)
@@ -68,7 +68,7 @@ class _Exporter(SpanExporter):
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         try:
             result = self._exporter.export(spans)
-        except Exception as error:  # of the libraries below; the thread has to go on
+        except Exception as error:  # from the libraries below; the thread must continue
             logger.debug("traces: %r", error)
             result = SpanExportResult.FAILURE
         if result is not SpanExportResult.SUCCESS and self._now() - self._said >= SILENCE_S:
@@ -85,5 +85,5 @@ def _context(trace_id: int, span_id: int, *, remote: bool) -> SpanContext:
 
 
 def _attributes(words: Mapping[str, str | int]) -> dict[str, str | int]:
-    """Names are text, of which the exporter takes nothing but UTF-8."""
+    """Converts names to valid UTF-8, because the exporter accepts nothing else."""
     return {f"sheepdog.{key}": text(value) if isinstance(value, str) else value for key, value in words.items()}

@@ -1,7 +1,7 @@
-"""From the measurements of a sheep to metrics as Prometheus knows them.
+"""Converts the measurements of a sheep to Prometheus metrics.
 
-Names and units follow Prometheus's own rules: seconds and bytes, ``_total`` for what only grows. Each metric that the
-dashboard and the alert rules of this distribution name is made here; a test holds that.
+Names and units follow Prometheus's own rules: seconds and bytes, and ``_total`` for counters. This module makes every
+metric that the dashboard and the alert rules of this distribution use, and a test checks that.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ VolumeLoad: TypeAlias = tuple[str, str, Load]
 
 
 def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric]:
-    """Everything. Families of many volumes come in several pieces of the same name.
+    """All metric families. Those with many volumes are yielded in several pieces of the same name.
 
-    :param cluster: what the sheep thinks of the whole cluster, if it knows.
+    :param cluster: this sheep's view of the whole cluster, if it has one.
     """
     yield from _cluster(now)
     if cluster is not None:
@@ -48,7 +48,7 @@ def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric
 
 
 def _pieces(volumes: Sequence[T], length: int) -> Iterator[Sequence[T]]:
-    """At least one, so that each metric is always there."""
+    """Splits the volumes into pieces. There is at least one, so that each metric is always present."""
     for start in range(0, len(volumes) or 1, length):
         yield volumes[start : start + length]
 
@@ -169,7 +169,7 @@ def _state(now: Measurements) -> Iterator[Metric]:
 
 
 def _driver(now: Measurements) -> Iterator[Metric]:
-    """Drivers have words of their own. Numbers are shown as they are; Raft's voters are what alerts need."""
+    """Exports the numeric status values of the cluster driver, and Raft's voters, which the alerts need."""
     numbers = GaugeMetricFamily("sheepdog_driver", "Numeric status values of the cluster driver.", labels=["word"])
     for word, value in now.driver.items():
         if isinstance(value, int | float):
