@@ -432,7 +432,7 @@ class Container:
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[HeldMap]:
-        """Holds the directory against other sheep. In the block the page in memory is current, and no change is stuck.
+        """Holds the directory against other sheep, after loading the current page and resolving interrupted changes.
 
         Do not nest it: a sheep that has asked for the directory in between would wait for the outer block, and the
         inner one for that sheep.
