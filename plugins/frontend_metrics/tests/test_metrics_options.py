@@ -17,7 +17,7 @@ from sheepdog_frontend_metrics.options import parse
     ],
 )
 def test_addresses(text, address):
-    """Nobody but this host reaches the port unless a host is named."""
+    """The port listens only on loopback unless a host is named."""
     assert parse(text) == address
 
 

@@ -1,4 +1,4 @@
-"""The port by itself: what a scraper gets, and that one who misbehaves costs nobody anything."""
+"""The port by itself: what a scraper gets, and that a misbehaving client does not affect others."""
 
 import json
 import re
@@ -155,7 +155,7 @@ async def test_every_problem_has_its_alert(firing):
 
 
 async def test_ten_thousand_volumes():
-    """The most that a sheep tells of is short enough for a scrape, and the loop goes on while it is written."""
+    """The largest response is short enough for a scrape, and the event loop keeps running while it is written."""
     volumes = {f"volume {number}": {"read": LOAD, "write": LOAD} for number in range(257)}
     late = []
 
@@ -201,7 +201,7 @@ async def test_requests(request_, status, told):
 
 
 async def test_failing_measurements(caplog):
-    """A sheep that cannot say how it is goes on, and so does the port."""
+    """A failure of the measurements ends neither the sheep nor the port."""
     failing = True
 
     async def measure():
@@ -237,7 +237,7 @@ async def test_space():
 
 
 async def test_looks_only_for_scrapers():
-    """The cluster is asked how it is while somebody wants to know, and not with each scrape."""
+    """The cluster's health is polled only while there are scrapes, and not with each one."""
     overview = MemoryOverview(HEALTHY)
 
     async with serving(front_end(), MemoryVolumes(), overview=overview) as (address,):
@@ -248,7 +248,7 @@ async def test_looks_only_for_scrapers():
 
 
 async def test_address():
-    """A port that somebody has is a TransportError; one that was given back can be had again."""
+    """A port that is in use raises a TransportError, and one that was released can be bound again."""
     async with serving(front_end(), MemoryVolumes()) as (address,):
         with pytest.raises(ExceptionGroup) as caught:
             async with serving(sheepdog_frontend(address), MemoryVolumes()):

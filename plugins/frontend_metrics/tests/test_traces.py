@@ -116,7 +116,7 @@ def test_across_sheep(sheep_cluster, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_no_collector(sheep_cluster):
-    """Nobody listens: requests are served as ever, the log says so once, and the sheep ends in time."""
+    """Without a collector, requests are served as usual, the log has one warning, and the sheep ends in time."""
     pytest.importorskip("opentelemetry.sdk")
     with reserve_port() as holder:
         url = f"http://127.0.0.1:{holder.getsockname()[1]}"

@@ -200,12 +200,12 @@ def _add(family: HistogramMetricFamily, labels: Sequence[str], durations: Durati
 
 
 def text(name: str) -> str:
-    """What can stand in an answer, which is UTF-8: other bytes of a name become ``\\xNN``."""
+    """The name as valid UTF-8, which the response needs. Invalid bytes become ``\\xNN``."""
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
 def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
-    """By the value of a label. No two names share one: Prometheus would drop one of them, or the whole answer."""
+    """Keys the volumes by unique label values. With a duplicate, Prometheus would drop a sample or the scrape."""
     found: dict[str, T] = {}
     for name in sorted(volumes):
         label = text(name)
@@ -216,7 +216,7 @@ def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
 
 
 def space_families(space: Mapping[int, VolumeSpace]) -> Iterator[Metric]:
-    """The space of the largest volumes, and of the snapshots with the most exclusive bytes. Unknown is left out."""
+    """The space of the largest volumes, and of the snapshots with the most exclusive bytes, where it is known."""
     labels = {name: label for label, name in labelled({one.name: one.name for one in space.values()}).items()}
     # By label: a volume that is being replaced may appear under its old and its new vid.
     unique = {(one.name, one.snap_id): one for one in space.values()}.values()

@@ -1,8 +1,8 @@
-"""How the cluster is, as ``dog cluster health`` judges it, at hand for each scrape.
+"""Caches the cluster's health, as ``dog cluster health`` reports it, for the scrapes.
 
-To judge, a sheep asks all members, and Prometheus scrapes every sheep. So the sheep looks at its own pace, the more
-members the slower: each is asked about once a second by all others together, however large the cluster. Between two
-looks it says what it knows. When nobody has scraped for a while it stops looking.
+A health check queries all members, and Prometheus scrapes every sheep. So each sheep polls on its own schedule, at an
+interval that grows with the cluster. Each member then gets about one query a second in total, however large the cluster
+is. Scrapes get the cached result, and polling stops when there has been no scrape for a while.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ import anyio
 
 from sheepdog.api import ClusterState, Overview
 
-PACE_S: Final = 5.0  # between two looks, at least
-EACH_S: Final = 1.0  # for each member, if that is longer
-OLD: Final = 3  # so many times that long a look is worth telling
-SCRAPED_S: Final = 300.0  # after the last scrape it goes on for so long
+PACE_S: Final = 5.0  # the shortest interval between polls
+EACH_S: Final = 1.0  # the interval per member, if that is longer
+OLD: Final = 3  # a result stays valid for this many intervals
+SCRAPED_S: Final = 300.0  # polling continues for this long after the last scrape
 
 
 class HealthWatch:
-    """Of one port."""
+    """Polls the cluster's health for one metrics port."""
 
     def __init__(self, overview: Overview, now: Callable[[], float]) -> None:
-        """:param now: seconds that never run backwards."""
+        """:param now: a monotonic clock in seconds."""
         self._overview = overview
         self._now = now
         self._last: tuple[float, ClusterState] | None = None
@@ -32,7 +32,7 @@ class HealthWatch:
         self._wanted = anyio.Event()
 
     def state(self) -> ClusterState | None:
-        """The last one; ``None`` if there is none that is worth telling, until a moment from now."""
+        """The cached state, or ``None`` if it is missing or too old. The call resumes the polling."""
         self._scraped = self._now()
         self._wanted.set()
         if self._last is None:
@@ -41,7 +41,7 @@ class HealthWatch:
         return state if self._now() - seen < OLD * _pace_s(state) else None
 
     async def run(self) -> None:
-        """Looks until cancelled."""
+        """Polls until cancelled."""
         while True:
             if self._now() - self._scraped > SCRAPED_S:
                 self._wanted = anyio.Event()

@@ -1,4 +1,4 @@
-"""What the operator writes: ``[HOST:]PORT``."""
+"""Parses the option ``[HOST:]PORT``."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ FRONT_PAGE: Final = b"Metrics of a sheep, for Prometheus: /metrics\n"
 
 
 class MetricsFrontEnd(FrontEnd):
-    """Tells whoever asks what the sheep counts and measures."""
+    """Serves the metrics of the sheep to any client."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -56,15 +56,15 @@ class _Page:
     async def run(self) -> None:
         """Watches the health of the cluster until cancelled."""
         try:
-            await self._context.measure()  # what is measured only from the first time on begins now
+            await self._context.measure()  # starts the measurements that only begin with the first call
             await self._health.run()
-        except Exception:  # what ends here would end the sheep
+        except Exception:  # an uncaught error would end the sheep
             logger.exception("the metrics are incomplete")
 
     async def __call__(
         self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Callable[[Message], Awaitable[None]]
     ) -> None:
-        """One request."""
+        """Handles one request."""
         status, content_type, body = await self._answer(scope["method"], scope["raw_path"])
         headers = {"content-type": content_type, "content-length": str(len(body)), "connection": "close"}
         encoded = [(name.encode(), value.encode()) for name, value in headers.items()]

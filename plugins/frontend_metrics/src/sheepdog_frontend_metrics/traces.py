@@ -1,7 +1,7 @@
-"""Traces of single requests, for whatever takes OpenTelemetry: ``sheep --traces URL[,every=N]``.
+"""Sends traces of sampled requests to an OpenTelemetry collector: ``sheep --traces URL[,every=N]``.
 
-The SDK's exporter sends them from a thread of its own, in batches, and forgets what finds no place in its queue. So a
-collector that is slow or gone costs the sheep nothing but the traces.
+The SDK's exporter sends them in batches from its own thread, and drops those that do not fit into its queue. A slow or
+dead collector therefore loses traces, but does not delay the sheep.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from sheepdog.api import ConfigError, FrontEnd, FrontEndContext, PluginOptions, 
 
 SHEEPDOG_API = (1, 1)
 EVERY: Final = 1000
-LAST_S: Final = 2.0  # for what is in the queue when the sheep ends
+LAST_S: Final = 2.0  # for sending the queued spans when the sheep ends
 USAGE: Final = "use URL[,every=N], for example http://127.0.0.1:4318,every=1000"
 
 logger = logging.getLogger(__name__)
@@ -27,16 +27,16 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Where traces go, and that one of ``every`` requests is followed."""
+    """The collector's URL and the sampling rate: one of ``every`` requests is traced."""
 
     endpoint: str
     every: int = EVERY
 
 
 def parse(text: str) -> Options:
-    """What the operator wrote.
+    """Parses the option ``URL[,every=N]``.
 
-    :raises ConfigError: it makes no sense.
+    :raises ConfigError: the text is invalid.
     """
     given = PluginOptions("traces", text, USAGE, keys=["every"])
     address, every = given.word, given.number("every", EVERY, 1, 1 << 63)
@@ -52,9 +52,9 @@ def parse(text: str) -> Options:
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """Sends traces by OTLP over HTTP; ``options`` as docs/monitoring.md tells.
+    """Sends traces by OTLP over HTTP, with the ``options`` that docs/monitoring.md describes.
 
-    :raises ConfigError: the options make no sense, or the SDK is not installed.
+    :raises ConfigError: the options are invalid, or the SDK is not installed.
     """
     wanted = parse(options)
     try:
@@ -67,7 +67,7 @@ def sheepdog_frontend(options: str) -> FrontEnd:
 
 
 class TracesFrontEnd(FrontEnd):
-    """Listens nowhere: it tells."""
+    """A front end that only sends traces, and has no listener."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -83,7 +83,7 @@ class TracesFrontEnd(FrontEnd):
             await anyio.sleep_forever()
         finally:
             context.trace(0, None)
-            ending = threading.Thread(target=exporting.end, daemon=True)  # which keeps no process from ending
+            ending = threading.Thread(target=exporting.end, daemon=True)  # it must not keep the process alive
             ending.start()
             with anyio.move_on_after(LAST_S, shield=True):
                 while ending.is_alive():
