@@ -29,7 +29,7 @@ _CHALLENGE = {"WWW-Authenticate": "Bearer"}
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who has sent a request."""
+    """The authenticated sender of a request."""
 
     who: str
     role: Literal["administrator", "client"]
@@ -46,7 +46,7 @@ class Guard:
         self._commands = commands
 
     async def __call__(self, connection: Connection, receive: Receive, send: Send) -> None:
-        """One request."""
+        """Handles one request."""
         if connection["path"] == DOCUMENT_PATH:
             await self._application(connection, receive, send)
             return
@@ -97,7 +97,7 @@ class Guard:
         return Caller(str(identity), "administrator", Scope()) if trusted else None
 
     async def _admit(self, connection: Connection, receive: Receive, caller: Caller) -> bytes | Response:
-        """The body of a request that may go on, or the refusal."""
+        """Returns the body of a permitted request, or the error response."""
         headers = Headers(scope=connection)
         # A browser adds a client certificate by itself, also to the requests of a hostile page.
         foreign = "authorization" not in headers and "origin" in headers

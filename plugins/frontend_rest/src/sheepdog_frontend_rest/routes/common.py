@@ -66,7 +66,7 @@ async def _audited_arguments(request: Request) -> str:
 
 
 def _whole(value: object) -> object:
-    """JSON does not tell 5 from 5.0."""
+    """JSON does not distinguish 5 from 5.0."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
