@@ -22,7 +22,7 @@ GiB = 1 << 30
 
 
 async def test_without_a_token(site, volumes, caplog):
-    """Nobody changes anything, and the log says how to allow it."""
+    """Without a token the page is read-only, and the log says how to allow changes."""
     with caplog.at_level(logging.INFO):
         async with site(token=False) as browser:
             page = await browser.get("/login")
@@ -65,7 +65,7 @@ async def test_login(site, monkeypatch):
 
 
 async def test_forms_of_others(site, volumes):
-    """Another page cannot send a form for somebody who has logged in, and a form without its word is refused."""
+    """Another site cannot send a form for a logged-in user, and a form without its CSRF token is refused."""
     volumes.create("web01", GiB)
     async with site() as browser:
         await browser.log_in()
@@ -86,7 +86,7 @@ async def test_forms_of_others(site, volumes):
 
 
 async def test_names_of_the_page(site):
-    """A name of somebody else that points here shows nothing; addresses and our own names do."""
+    """A foreign host name that points here is refused, while IP addresses and our own names work."""
     async with site(",name=sheep.example.org", token=False) as browser:
         statuses = {}
         for host in (
@@ -142,7 +142,7 @@ async def test_live(site, volumes):
 
 
 async def test_limits(site, volumes, caplog):
-    """Long heads and forms are refused, and the page goes on."""
+    """Long headers and forms are refused, and the page keeps working."""
     async with site() as browser:
         await browser.log_in()
         assert (await browser.ask("GET", "/", X="a" * 40_000)).status == 400
@@ -182,7 +182,7 @@ async def test_garbage(site, caplog):
 
 
 async def test_ends_at_once(site, volumes):
-    """Cancelled, it disconnects whoever looks, also in the middle of an order, and gives its address back."""
+    """On cancellation it disconnects the browsers and releases its address."""
     async with site(token=False) as browser:
         stream = await connect(browser.address)
         await stream.send(f"GET /live HTTP/1.1\r\nHost: {browser.address}\r\n\r\n".encode())

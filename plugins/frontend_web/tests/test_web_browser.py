@@ -150,7 +150,7 @@ def test_every_action_by_keyboard(cluster, open_page):
 
 
 def test_without_script(cluster, open_page):
-    """A browser that runs no script reads and acts all the same."""
+    """Reading and actions also work in a browser without scripts."""
     before = volumes(cluster)
     page = open_page(address(cluster.sheep[1]), java_script_enabled=False, viewport=NARROW)
     healthy = page.get_by_text("The cluster is healthy.")
@@ -167,7 +167,7 @@ def test_without_script(cluster, open_page):
 
 @pytest.mark.slow
 def test_a_host_dies_and_returns(cluster, open_page):
-    """An open page tells of a host that is lost, of recovery, and of its return; nobody touches it."""
+    """An open page shows the loss of a host, the recovery and its return, without a reload."""
     page = open_page(address(cluster.sheep[0]))
     page.get_by_role("region", name="Health").get_by_text("The cluster is healthy.").wait_for()
     cluster.kill(2)

@@ -292,7 +292,7 @@ async def test_twice_is_once(site, volumes):
 
 
 async def test_two_people_at_once(site, volumes):
-    """Who deletes or rolls back means what he has seen: not what somebody else made of it since."""
+    """A deletion or rollback applies only to the state that its user saw, not to one that another user has made."""
     volumes.create("web01", GiB)
     volumes.snapshot("web01", "daily")
     async with site() as one:
@@ -309,7 +309,7 @@ async def test_two_people_at_once(site, volumes):
 
 
 async def test_long_work(site, volumes, monkeypatch):
-    """What takes long has a page of its own, which leads on when it is done, also if nobody waited."""
+    """A long operation has a progress page that redirects when it is done, even if no browser waited."""
     monkeypatch.setattr(works, "PATIENCE_S", 0.01)
     ready = anyio.Event()
     create = volumes.create

@@ -9,9 +9,9 @@ SHEEPDOG_API = (1, 2)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """The page; ``options`` as docs/web.md tells.
+    """The web front end, with the ``options`` that docs/web.md describes.
 
-    :raises ConfigError: the options make no sense.
+    :raises ConfigError: the options are invalid.
     """
     # Imported late: listing plugins must not pay for a server.
     from sheepdog_frontend_web.options import parse

@@ -1,11 +1,11 @@
-"""Who may do what: everybody who reaches the page reads, and who knows the token changes.
+"""Access control: any client that reaches the page may read, and a client that knows the token may make changes.
 
-A login makes a session, which the sheep keeps in memory and the browser names in a cookie. Logging out ends it, and so
-does a restart of the sheep.
+A login creates a session, which the sheep keeps in memory and the browser names in a cookie. Logging out ends it, and
+so does a restart of the sheep.
 
-A page of somebody else can make a browser send forms here. They come without the cookie, which is for this site alone,
-with the wrong origin, and without the word that each of our forms carries. It can also give its own name our address,
-and read what it likes as if it came from there: so the name by which the browser asks must be one of ours.
+Another site can make a browser send forms here (CSRF). They arrive without the same-site cookie, with the wrong origin,
+and without the CSRF token (``word``) that each of our forms carries. Another site can also point its own name at our
+address and then read our pages (DNS rebinding), so the host name in a request must be one of ours.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ logger = logging.getLogger(__name__)
 
 WHO: Final = "web token"  # in the audit log
 SESSION_S: Final = 12 * 3600
-SESSIONS_MAX: Final = 1000  # beyond, the oldest ends
-FAILURE_S: Final = 1.0  # after a wrong token
-FAILURES_MAX: Final = 16  # that wait at once
+SESSIONS_MAX: Final = 1000  # beyond that, the oldest session ends
+FAILURE_S: Final = 1.0  # the delay after a wrong token
+FAILURES_MAX: Final = 16  # failed logins that wait at once
 
 
 class Access:
-    """Decides for one page."""
+    """The sessions and access checks of one front end."""
 
     def __init__(self, options: Options, services: Services) -> None:
         self._token = options.token.encode("utf-8", "surrogateescape")
@@ -46,13 +46,13 @@ class Access:
 
     @property
     def possible(self) -> bool:
-        """Somebody can log in at all."""
+        """Whether logging in is possible, which needs a token."""
         return bool(self._token)
 
-    # ---- the way in
+    # ---- host and origin
 
     def check_host(self, request: Request) -> None:
-        """:raises Refused: the browser knows this page by a name that is not ours."""
+        """:raises Refused: the host name of the request is not one of ours."""
         name = _host_name(request.host)
         if not name or name in self._names or _is_address(name):
             return
@@ -63,7 +63,7 @@ class Access:
         )
 
     def check_origin(self, request: Request) -> None:
-        """:raises Refused: the form was sent by a page of somebody else."""
+        """:raises Refused: the form was sent from another site."""
         origin = request.headers.get("origin", "").lower()
         theirs = origin.removeprefix("https://").removeprefix("http://")  # a proxy may do the encryption
         site = request.headers.get("sec-fetch-site", "same-origin")
@@ -73,15 +73,15 @@ class Access:
     # ---- sessions
 
     def may_act(self, request: Request) -> bool:
-        """He has logged in."""
+        """Whether the request has a valid session."""
         return self._sessions.get(self._session(request), 0.0) > self._clock.time()
 
     def word(self, request: Request) -> str:
-        """What a form must carry that this browser sends."""
+        """The CSRF token that the forms of this browser must carry."""
         return self._sign("form", request.cookie(self._cookie(request)))
 
     def check_form(self, request: Request) -> None:
-        """:raises Refused: he has not logged in, or the form is not one that he was given."""
+        """:raises Refused: the user has not logged in, or the form has the wrong origin or CSRF token."""
         self.check_origin(request)
         if not self.may_act(request):
             raise Refused(403, "Log in first. Nothing was changed.")
@@ -91,9 +91,9 @@ class Access:
             raise Refused(403, "This form has expired. Nothing was changed: reload the page.")
 
     async def log_in(self, request: Request) -> str | None:
-        """The header ``Set-Cookie`` for him, ``None`` if the token is wrong, which takes a moment.
+        """Starts a session and returns its ``Set-Cookie`` header. A wrong token returns ``None`` after a delay.
 
-        :raises Refused: too many try at once.
+        :raises Refused: too many failed logins are waiting.
         """
         typed = request.form.get("token", "").strip().encode("utf-8", "surrogateescape")
         if self._token and hmac.compare_digest(hashlib.sha256(typed).digest(), hashlib.sha256(self._token).digest()):
@@ -115,12 +115,12 @@ class Access:
         return None
 
     def log_out(self, request: Request) -> str:
-        """The header ``Set-Cookie`` that ends his session."""
+        """Ends the session, and returns the ``Set-Cookie`` header that clears its cookie."""
         self._sessions.pop(self._session(request), None)
         return self._set_cookie(request, "", 0)
 
     def _session(self, request: Request) -> str:
-        """Signed, so that the time of a lookup tells nothing about the cookies of others."""
+        """The key of the session. It is signed, so that the time of a lookup reveals nothing about other cookies."""
         return self._sign("session", request.cookie(self._cookie(request)))
 
     def _sign(self, what: str, text: str) -> str:
@@ -128,7 +128,7 @@ class Access:
 
     @staticmethod
     def _cookie(request: Request) -> str:
-        port = request.host.rpartition(":")[2]  # cookies do not tell ports apart, and there may be several sheep
+        port = request.host.rpartition(":")[2]  # cookies ignore ports, and a host may run several sheep
         return f"sheepdog-{port if port.isascii() and port.isdecimal() else 'web'}"
 
     def _set_cookie(self, request: Request, value: str, seconds: int) -> str:
@@ -149,7 +149,7 @@ def _host_name(host: str) -> str:
 
 
 def _is_address(name: str) -> bool:
-    """Nobody else's name can be an address."""
+    """Whether the host is an IP address, which DNS rebinding cannot use."""
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
     except ValueError:

@@ -1,6 +1,6 @@
-"""What can be done on the page: each action with its form, and how it is carried out.
+"""The actions of the page, each with its form and the function that performs it.
 
-Refusals are told in the words of dog, whose commands these are.
+Errors are worded like those of the corresponding dog commands.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def page_of(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a form is about. The name and numbers are those that somebody has seen when he got the form."""
+    """The volume or snapshot that a form applies to, with the ids that it had when the form was loaded."""
 
     name: str
     snapshot: int | None = None
@@ -32,7 +32,7 @@ class Target:
 
     @classmethod
     def of(cls, fields: Form) -> Target:
-        """:raises InvalidParameters: a number is none."""
+        """:raises InvalidParameters: a number is invalid."""
         snapshot, vid = fields.get("snapshot", ""), fields.get("vid", "")
         try:
             return cls(unquoted(fields.get("volume", "")), int(snapshot) if snapshot else None, int(vid or "0", 16))
@@ -64,7 +64,7 @@ async def _resize(orders: Orders, form: Form) -> Outcome:
     target, text = Target.of(form), form.get("size", "").strip()
     size = volume_bytes(text)
     if text.startswith("+"):
-        size += number(form.get("seen", ""))  # so a second click does not make it larger once more
+        size += number(form.get("seen", ""))  # so a second click does not grow it again
     made = await orders.resize(target.name, size)
     return Outcome(f"{shown(target.name)} was resized to {format_size(made.size_bytes)}.", page_of(target.name))
 
@@ -97,12 +97,12 @@ def _confirmed(form: Form) -> Target:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One thing that can be done.
+    """One action of the page.
 
     :param title: of the form.
-    :param failure: begins the sentence when it is refused, as dog begins it.
-    :param doing: says what is under way.
-    :param snapshot: it is about a snapshot; ``None``: about either.
+    :param failure: the beginning of its error message, as in dog.
+    :param doing: the text that is shown while it runs.
+    :param snapshot: whether it applies to a snapshot; ``None`` if it applies to volumes and snapshots.
     """
 
     path: str

@@ -1,6 +1,6 @@
 """Requests and replies: what the pages need of HTTP.
 
-Names of volumes are any bytes, so addresses and forms are decoded in such a way that bytes which are no UTF-8 survive.
+Volume names can be any bytes, so URLs and forms are decoded in a way that preserves invalid UTF-8.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FORM_BYTES_MAX: Final = 32 * 1024
 FIELDS_MAX: Final = 64
 HTML: Final = "text/html; charset=utf-8"
 
-# Nothing comes from elsewhere, nothing runs that is not ours, and no other page shows this one in a frame.
+# Allows only this site's own resources and scripts, and forbids showing the page in a frame.
 _POLICY: Final = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
     "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
@@ -45,7 +45,7 @@ class Refused(Exception):
 
 @dataclass(slots=True)
 class Reply:
-    """An answer as a whole."""
+    """A complete response."""
 
     body: bytes = b""
     status: int = 200
@@ -54,22 +54,22 @@ class Reply:
 
 
 def redirect(where: str, headers: Sequence[tuple[str, str]] = ()) -> Reply:
-    """The browser gets another page, and a reload of that one sends no form again."""
+    """Redirects the browser, so that a reload does not send the form again."""
     return Reply(status=303, headers=[("location", where), *headers])
 
 
 def quoted(name: str) -> str:
-    """A name of a volume in an address or a form: plain ASCII, whatever it is."""
+    """Percent-encodes a volume name for a URL or a form."""
     return quote(name.encode("utf-8", "surrogateescape"), safe="")
 
 
 def unquoted(text: str) -> str:
-    """The name again."""
+    """The inverse of ``quoted``."""
     return unquote_to_bytes(text).decode("utf-8", "surrogateescape")
 
 
 def number(text: str) -> int:
-    """The number that somebody typed, or an address has; 0 for what is none, or has more digits than any of ours."""
+    """Parses a number from a form or a URL. Returns 0 if it is invalid or too long."""
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else 0
 
 
@@ -93,7 +93,7 @@ class Request:
 
     @property
     def host(self) -> str:
-        """As the browser wrote it, with the port."""
+        """The Host header, with its port."""
         return self.headers.get("host", "").strip().lower()
 
     def cookie(self, name: str) -> str:
@@ -102,9 +102,9 @@ class Request:
         return next((value for key, _, value in pairs if key == name), "")
 
     async def read_form(self) -> None:
-        """The form is in ``form``.
+        """Reads the body into ``form``.
 
-        :raises Refused: it is too long, or none.
+        :raises Refused: it is too long, or is not a form.
         """
         kind = self.headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind != "application/x-www-form-urlencoded":
@@ -122,7 +122,7 @@ class Request:
                 return
 
     async def gone(self) -> None:
-        """The browser has closed the connection."""
+        """Waits until the browser has closed the connection."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
 
@@ -145,17 +145,17 @@ class Responder:
         self.started = False
 
     async def send(self, reply: Reply) -> None:
-        """The whole reply is on its way."""
+        """Sends the whole reply."""
         await self._start(reply.status, reply.content_type, [("content-length", str(len(reply.body))), *reply.headers])
         body = b"" if self._head_only else reply.body
         await self._send({"type": "http.response.body", "body": body, "more_body": False})
 
     async def stream(self, content_type: str) -> None:
-        """What ``more`` sends follows."""
+        """Starts a streamed response, whose body ``more`` sends."""
         await self._start(200, content_type, [("cache-control", "no-store"), ("connection", "close")])
 
     async def more(self, data: bytes) -> None:
-        """A piece of a stream; waits while the browser takes nothing."""
+        """Sends a piece of the stream. Waits while the browser does not read."""
         await self._send({"type": "http.response.body", "body": data, "more_body": True})
 
     async def _start(self, status: int, content_type: str, headers: Sequence[tuple[str, str]]) -> None:

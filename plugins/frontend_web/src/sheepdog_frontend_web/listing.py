@@ -1,4 +1,4 @@
-"""The volumes of the cluster as a tree: what belongs to one name, and what was made of whose snapshot."""
+"""The volumes of the cluster as a tree: the snapshots of each name, and the clones of each snapshot."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from sheepdog.api import VolumeInfo, VolumeSpace
 
 PAGE_VOLUMES: Final = 25
-FOUND_MAX: Final = 32  # searches that are remembered
+FOUND_MAX: Final = 32  # cached searches
 _NUMBER = re.compile("[0-9a-f]{1,6}")
 
 
@@ -21,8 +21,8 @@ class Family:
 
     :param working: ``None`` if it was deleted, and snapshots of it are left.
     :param snapshots: the newest first.
-    :param origin: the snapshot of another volume that it began with.
-    :param text: what a search looks at.
+    :param origin: the snapshot of another volume that it was cloned from.
+    :param text: the text that a search matches.
     """
 
     name: str
@@ -33,12 +33,12 @@ class Family:
 
     @property
     def newest(self) -> VolumeInfo:
-        """What stands for the volume."""
+        """The working volume, or else the newest snapshot."""
         return self.working or self.snapshots[0]
 
     @property
     def used_bytes(self) -> int | None:
-        """What all of it takes, without copies; ``None`` if nobody has counted some of it."""
+        """The bytes of the volume and its snapshots, for one replica; ``None`` if a part was not counted."""
         counts = [info.own_bytes for info in (*([self.working] if self.working else ()), *self.snapshots)]
         known = [count for count in counts if count is not None]
         return sum(known) if len(known) == len(counts) else None
@@ -58,7 +58,7 @@ SORTS: Final[Mapping[str, Callable[[Listing, Family], tuple[str | float, str]]]]
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A part of the volumes that were looked for. ``number`` begins with 1."""
+    """One page of search results. ``number`` begins with 1."""
 
     families: Sequence[Family]
     number: int
@@ -71,7 +71,7 @@ class Listing:
 
     def __init__(self, volumes: Iterable[VolumeInfo] = ()) -> None:
         self.families: dict[str, Family] = {}
-        self.clones: dict[int, list[str]] = {}  # number of a snapshot -> volumes that began with it
+        self.clones: dict[int, list[str]] = {}  # vid of a snapshot -> names of its clones
         self.space: Mapping[int, VolumeSpace] = {}
         """By vid. It is empty in a classic cluster."""
         self.snapshots = 0
@@ -108,7 +108,7 @@ class Listing:
         return None if space is None else space.real_bytes
 
     def find(self, words: str, sort: str, number: int) -> Page:
-        """The volumes that have all these words in their name or in a tag, or whose number it is."""
+        """The volumes that match all these words, each by name, tag or vid."""
         found = self._found.get((words, sort))
         if found is None:
             if len(self._found) >= FOUND_MAX:

@@ -1,4 +1,4 @@
-"""What changes on a page while it is open: the browser keeps a connection, and gets each part anew that has changed.
+"""Live updates: the browser keeps a connection open, and receives each part of the page that has changed.
 
 These are server-sent events. Without script there are none, and the page is as it was when it was loaded.
 """
@@ -33,7 +33,7 @@ class Live:
         self._open: dict[str, int] = {}
 
     async def serve(self, request: Request, responder: Responder) -> None:
-        """Tells one page what changes, until it is closed."""
+        """Streams the changes of one page, until it is closed."""
         mine = self._open.get(request.client, 0)
         if mine >= PER_CLIENT_MAX or sum(self._open.values()) >= PAGES_MAX:
             raise Refused(503, "Too many pages are open.")
@@ -51,7 +51,7 @@ class Live:
                 del self._open[request.client]
 
     async def _parts(self, request: Request) -> dict[str, str]:
-        """Made once for all who look at the same."""
+        """The parts of the page, rendered once for all browsers that show the same one."""
         key = (tuple(sorted(request.query.items())), self._access.may_act(request))
         now = self._clock.monotonic()
         made, parts = self._made.get(key, (0.0, {}))
@@ -69,6 +69,6 @@ class Live:
             parts = await self._parts(request)
             changed = {name: html for name, html in parts.items() if told.get(name) != html}
             told |= changed
-            # Also if nothing has changed: who hears nothing for long knows that the sheep is gone.
+            # Sent even without changes, as a heartbeat from which the browser detects a dead sheep.
             await responder.more(f"data: {json.dumps(changed)}\n\n".encode())
             await anyio.sleep(STEP_S)

@@ -6,13 +6,13 @@ import unicodedata
 from typing import Final
 
 _UNSEEN: Final = {"Cc", "Cs", "Zl", "Zp"}
-_TURNING: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")  # what follows reads otherwise
+_TURNING: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")  # bidirectional controls
 
 
 def shown(name: str) -> str:
-    r"""The name with what nobody sees written out: ``caf\xe9``, ``a\u202eb``.
+    r"""The name with invisible characters and invalid bytes escaped: ``caf\xe9``, ``a\u202eb``.
 
-    Bytes that are no UTF-8 come as surrogate escapes, which no page can carry.
+    Bytes that are not UTF-8 arrive as surrogate escapes, which a page cannot contain.
     """
     return "".join(map(_letter, name)) if any(map(_odd, name)) else name
 
@@ -31,7 +31,7 @@ def _letter(letter: str) -> str:
 
 
 def typed_as(typed: str, name: str) -> bool:
-    """Whether somebody has typed that name, as it is or as it is shown. Blanks around it are nobody's intention."""
+    """Whether the user has typed that name, as it is or as it is shown. Surrounding blanks are ignored."""
 
     def plain(text: str) -> str:
         return unicodedata.normalize("NFC", text.strip())

@@ -1,4 +1,4 @@
-"""What the operator writes: ``[HOST:]PORT``, then settings after commas."""
+"""Parses the option: ``[HOST:]PORT``, and then settings after commas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Options:
     """Settings of one page.
 
     :param address: as transports write it.
-    :param token: whoever knows it may change volumes; empty: nobody may.
+    :param token: lets a user change volumes. If it is empty, the page is read-only.
     :param names: by which browsers reach the page, besides its addresses and the name of the host.
     :param tls: ``None`` without TLS.
     """
@@ -32,9 +32,9 @@ class Options:
 
 
 def parse(text: str) -> Options:
-    """The settings, files read.
+    """Returns the settings, with the token and the certificate loaded.
 
-    :raises ConfigError: not understood, or a file cannot be used.
+    :raises ConfigError: the text is invalid, or a file cannot be used.
     """
     given = PluginOptions("web", text, _USAGE, keys=_KEYS)
     return Options(

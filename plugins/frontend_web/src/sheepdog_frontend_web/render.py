@@ -1,4 +1,4 @@
-"""Pages out of templates. Whatever is put into them is text, unless a template itself says otherwise."""
+"""Renders pages from templates. All values are escaped, unless a template says otherwise."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Renderer:
         return self._environment.get_template(template).render(**values).encode("utf-8", "backslashreplace")
 
     def _asset(self, name: str) -> str:
-        """Its address, which is another one when it has changed: browsers keep it as long as they like."""
+        """The URL of an asset. It changes with the content, so browsers may cache it for ever."""
         return f"/{name}?{self._versions[name]}"
 
 

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 LIMITS: Final = HttpLimits()
 FORM_S: Final = 30.0
-PAGE_S: Final = 20.0  # for everything that a page waits for
+PAGE_S: Final = 20.0  # the limit for everything that a page waits for
 
 
 class WebFrontEnd(FrontEnd):
@@ -71,7 +71,7 @@ class Site:
         self._live = live
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request."""
+        """Handles one request."""
         responder = Responder(send, str(scope["method"]))
         try:
             try:
@@ -88,7 +88,7 @@ class Site:
             except TimeoutError:
                 reply = self._error(503, "The cluster does not answer at the moment.")
             await responder.send(reply)
-        except Exception:  # a page that fails is no matter of the sheep
+        except Exception:  # an error in a page must not affect the sheep
             logger.exception("web page %r", scope.get("raw_path"))
             if responder.started:
                 raise

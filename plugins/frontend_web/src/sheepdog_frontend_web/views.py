@@ -1,4 +1,4 @@
-"""What each address shows, and what its forms do."""
+"""The pages by URL, and the handlers of their forms."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Views:
             try:
                 values = await self._volume(request)
             except Refused:
-                return {}  # it was deleted: what is there stays
+                return {}  # the volume was deleted, and the page keeps its content
         else:
             values = await self._overview(request)
         common = self._common(request)
@@ -145,7 +145,7 @@ class Views:
     # ---- acting
 
     async def _form(self, request: Request, action: Action) -> Reply:
-        """The form of an action; after a refusal with what was typed, and why it was refused."""
+        """The form of an action. After an error it has the previous input and the reason."""
         if not self._access.may_act(request):
             return redirect(f"/login?{urlencode({'next': self._common(request)['here']})}")
         work = self._works.get(request.query.get("work", ""))
@@ -182,10 +182,10 @@ class Views:
         try:
             return list(await self._context.orders.users(family.name, snapshot.snap_id if snapshot else None))
         except SheepdogError:
-            return []  # the order says what is wrong
+            return []  # the management command will report the error
 
     async def act(self, request: Request) -> Reply:
-        """The form was sent: what it wants is done, and the browser goes where it can be seen.
+        """Performs the action of a submitted form, and redirects the browser to its result.
 
         :raises Refused: there is no such action.
         """
@@ -211,7 +211,7 @@ class Views:
         return self._where(work)
 
     def _where(self, work: Work) -> Reply:
-        """Where a browser sees what became of the order."""
+        """Redirects to the result of the operation, or to its progress page while it runs."""
         if work.outcome is None:
             return redirect(f"/work?work={work.number}")
         where = work.outcome.where

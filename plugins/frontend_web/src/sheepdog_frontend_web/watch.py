@@ -1,7 +1,8 @@
-"""What the pages show, looked up once for all who look.
+"""The data that the pages show, cached for all browsers.
 
-The cluster is asked at most once a second by core, however many want to know. A list of all volumes costs more the more
-there are, so it is made anew only after ``REST`` times as long as it took, or after an order that was given here.
+Core queries the cluster at most once a second, however many browsers are open. The cost of listing all volumes grows
+with their number, so the list is only refreshed after ``REST`` times as long as it took, or after an action on this
+page.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from sheepdog_frontend_web.listing import Listing
 
 logger = logging.getLogger(__name__)
 
-STEP_S: Final = 2.0  # between two looks at the load
+STEP_S: Final = 2.0  # between samples of the load
 SAMPLES: Final = 60
 LISTING_S_MIN: Final = 3.0
 REST: Final = 30  # times as long as a list took
-PATIENCE_S: Final = 2.0  # of a page that waits for a new list
+PATIENCE_S: Final = 2.0  # how long a page waits for a new list
 SPACE_WAIT_S: Final = 0.5  # the result of a longer measurement goes into the next list
 
 
@@ -43,7 +44,7 @@ class Rates:
 
 
 class Watch:
-    """Of one page."""
+    """The cached volume list and load samples of one front end."""
 
     def __init__(self, context: FrontEndContext, tasks: anyio.abc.TaskGroup) -> None:
         self._context = context
@@ -51,7 +52,7 @@ class Watch:
         self._clock = context.services.clock
         self._listing = Listing()
         self._listed_until = 0.0
-        self._listing_now: anyio.Event | None = None  # set when the list that is being made is there
+        self._listing_now: anyio.Event | None = None  # set when the running refresh has ended
         self._lookers = 0
         self._wanted = anyio.Event()
         self.rates: deque[Rates] = deque(maxlen=SAMPLES)
@@ -60,11 +61,11 @@ class Watch:
         """Why the list of volumes is old; empty if it is not."""
 
     async def cluster(self) -> ClusterState:
-        """How it is now."""
+        """The current state of the cluster."""
         return await self._context.overview.look()
 
     async def listing(self) -> Listing:
-        """The volumes, a moment old at the most as a rule. What cannot be had soon is as it was last."""
+        """The list of volumes, refreshed if that is due. If the refresh takes too long, the previous list."""
         if self._clock.monotonic() >= self._listed_until and self._listing_now is None:
             self._listing_now = anyio.Event()
             self._tasks.start_soon(self._list, self._listing_now)
@@ -83,7 +84,7 @@ class Watch:
             listing.space = await self._context.overview.space(wait_s=SPACE_WAIT_S)
         except SheepdogError as error:
             self.trouble = str(error)
-        except Exception:  # what ends here would end the sheep
+        except Exception:  # an uncaught error would end the sheep
             logger.exception("the volumes cannot be listed")
             self.trouble = "see the log of the sheep for details"
         else:
@@ -95,14 +96,14 @@ class Watch:
             listed.set()
 
     def changed(self) -> None:
-        """The volumes are others now."""
+        """Marks the list of volumes as outdated."""
         self._listed_until = 0.0
 
     # ---- load
 
     @contextmanager
     def looking(self) -> Iterator[None]:
-        """Somebody looks inside the block, so the load is measured."""
+        """Registers an open page for the duration of the block, so that the load is sampled."""
         self._lookers += 1
         self._wanted.set()
         try:
@@ -111,7 +112,7 @@ class Watch:
             self._lookers -= 1
 
     async def run(self) -> None:
-        """Measures while somebody looks, until cancelled."""
+        """Samples the load while a page is open, until cancelled."""
         while True:
             if not self._lookers:
                 self._wanted = anyio.Event()
@@ -128,13 +129,13 @@ class Watch:
     async def _loads(self) -> Loads:
         try:
             return {member.name: member.loads for member in (await self.cluster()).members if member.loads}
-        except Exception:  # what ends here would end the sheep
+        except Exception:  # an uncaught error would end the sheep
             logger.exception("cannot read the load statistics")
             return {}
 
 
 def _rates(before: Loads, after: Loads, seconds: float) -> Rates:
-    """Of all who were there both times, and have not started anew in between."""
+    """The summed rates of the members that are in both samples and have not restarted in between."""
 
     def grown(kind: str) -> tuple[float, float]:
         count = size = 0

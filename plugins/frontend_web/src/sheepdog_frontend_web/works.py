@@ -1,7 +1,7 @@
-"""Orders that were given on the page, until everybody has read what became of them.
+"""The operations that were started on the page, and their outcomes.
 
-Each form carries a number of its own. The first time that it comes the order is carried out; a second click, a reload
-or a browser that sends again gets the same answer. An order goes on when whoever gave it closes the page.
+Each form carries a unique number, and its operation runs only when that number first arrives. A second click, a reload
+or a resent request gets the same answer. An operation continues if the user closes the page.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ logger = logging.getLogger(__name__)
 
 KEPT_MAX: Final = 1000
 UNDER_WAY_MAX: Final = 16
-PATIENCE_S: Final = 1.5  # most orders are done by then
+PATIENCE_S: Final = 1.5  # most operations are done by then
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of an order, for people.
+    """The result of an operation, for display.
 
     :param where: the page that shows it.
     :param again: fields of the form, to try once more.
@@ -42,7 +42,7 @@ class Outcome:
 
 @dataclass(slots=True)
 class Work:
-    """One order."""
+    """One operation."""
 
     number: str
     title: str
@@ -52,7 +52,7 @@ class Work:
 
 
 class Works:
-    """All of one page."""
+    """The recent operations of one front end."""
 
     def __init__(self, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
         self._clock = clock
@@ -60,17 +60,17 @@ class Works:
         self._known: OrderedDict[str, Work] = OrderedDict()
 
     def get(self, number: str) -> Work | None:
-        """The order of that form."""
+        """The operation of the form with that number."""
         return self._known.get(number)
 
     async def order(
         self, number: str, who: str, title: str, carry_out: Callable[[], Awaitable[Outcome]], failed: Outcome
     ) -> Work:
-        """The order of that form is carried out, now or before; returns when it is, or after ``PATIENCE_S``.
+        """Starts the form's operation unless it has been started. Waits for it for at most ``PATIENCE_S``.
 
         :param title: what is being done, for people.
         :param failed: the outcome of a refusal, which the reason is added to.
-        :raises Refused: too much is under way.
+        :raises Refused: too many operations are running.
         """
         work = self._known.get(number)
         if work is None:
@@ -94,7 +94,7 @@ class Works:
             result = str(error)
             work.outcome = replace(failed, text=f"{failed.text}: {error}", done=False)
             logger.info("web client %s: %s: %s", who, work.title, error)
-        except Exception:  # what ends here would end the sheep
+        except Exception:  # an uncaught error would end the sheep
             work.outcome = replace(failed, text=f"{failed.text}: see the log of the sheep for details", done=False)
             logger.exception("web client %s: %s", who, work.title)
         finally:
