@@ -77,7 +77,7 @@ def _here(session: Session) -> VolumeStates:
 
 
 def _there(text: str | None, certificate: str | None) -> VolumeStates:
-    """The cluster of ``--to``."""
+    """Connects to the cluster that ``--to`` names."""
     if text is None:
         misuse("Specify the target cluster with --to HOST[:PORT], the address of one of its sheep")
     host, port = split_address(text)
@@ -124,7 +124,7 @@ def run(
 
 
 def _quit(errors: Collection[RequestError]) -> NoReturn:
-    """Says all of them, and ends with the exit code that they share, or else with 1."""
+    """Prints all errors, and exits with the code that they share, or else with 1."""
     for error in errors:
         complain(str(error))
     codes = {CODES.get(type(error), EXIT_FAILURE) for error in errors}

@@ -1,12 +1,12 @@
-"""Copies of volumes in another cluster, each brought up to a new state of its volume by sending what has changed.
+"""Updates the mirrors (*copies*) of volumes in another cluster by sending what has changed.
 
-Both clusters keep the last complete state as a snapshot with the same tag (``mirror_notes``). A run compares the next
-state with it in the first cluster, and writes the difference on top of it in the second. There the volume itself has
-the content of no moment, so clients cannot open it. What counts is the newest snapshot. The run makes it for all its
-volumes in one step, and ``promote`` makes the volume anew from it.
+Both clusters keep the last complete state as a snapshot with the same tag (``notes``). A run compares the next state
+with it in the source cluster, and writes the difference on top of it in the target. The target's working volume is
+inconsistent meanwhile, so clients cannot open it, and only its newest snapshot is valid. A run takes those snapshots
+for all its volumes in one step, and ``promote`` rolls the volume back to its snapshot.
 
 Every change of a copy is a compare-and-swap (``claims``). So a promotion always wins over a run, and of two runs the
-later one takes over: it finds in the map of the copy what has arrived, ends that state, and then sends a new one.
+later one takes over. It finds in the copy's block map what has arrived, completes that state, and then sends a new one.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from sheepdog_mirror.transfer import Progress, Transfers
 
 __all__ = ["TAG", "Copy", "Mirror", "Progress", "Sent", "copies", "promote", "promote_all", "time_of"]
 
-VOLUMES = 4  # at once
-ALONG = (LABELS, LIMIT, CACHE)  # settings that a copy has, too
+VOLUMES = 4  # in parallel
+ALONG = (LABELS, LIMIT, CACHE)  # settings that are mirrored too
 
 
 class Sent(NamedTuple):
@@ -52,7 +52,7 @@ class _Pair:
     copy: VolumeState | None = None
     here: dict[str, VolumeState] = field(default_factory=dict)
     there: dict[str, VolumeState] = field(default_factory=dict)
-    pending: str = ""  # the tag of a state that an interrupted run has frozen, and that can still be sent
+    pending: str = ""  # the tag of a snapshot that an interrupted run has taken, and that can still be sent
 
     @property
     def note(self) -> Note | None:
@@ -75,13 +75,13 @@ class _Pair:
 
     @property
     def current(self) -> VolumeState | None:
-        """``base``, if it is what the copy shows and nothing else is on its way."""
+        """``base``, if it is the copy's newest state and no other state is being sent."""
         shown = self.base is not None and self.base.tag == newest(self.there)
         return self.base if shown and self.is_clean else None
 
     @property
     def is_clean(self) -> bool:
-        """The copy is as the last run has left it. It is not after a deletion has cleared a part of ``ground``."""
+        """Whether the copy is as the last run left it. It is not if a deletion has cleared a part of ``ground``."""
         copy, ground = self.copy, self.ground
         if self.note is None or self.arriving or copy is None or ground is None:
             return False
@@ -89,7 +89,7 @@ class _Pair:
 
 
 class Mirror:
-    """Brings copies in one cluster up to the volumes of another."""
+    """Updates the mirrors in one cluster from the volumes of another."""
 
     def __init__(
         self, source: VolumeStates, target: VolumeStates, *, progress: Progress = lambda done, total: None
@@ -106,14 +106,14 @@ class Mirror:
         """After ``run``: the volumes whose copies are not up to date, and why."""
 
     def run(self, names: Sequence[str], *, redundancy: str | None = None, replace: bool = False) -> Sent:
-        """The other cluster has copies of the volumes as they are now, all complete at one moment.
+        """Updates the copies to the current state of the volumes, all as of one point in time.
 
-        A volume that fails does not keep the others. The first such error is raised at the end, and ``failed`` has all.
+        A volume that fails does not stop the others. The first such error is raised at the end, and ``failed`` has all.
 
         :param redundancy: of copies that are new; ``None``: that of the volume.
-        :param replace: volumes of that cluster that were copies once, or of which these are copies, become copies.
+        :param replace: overwrite ordinary volumes in the target that share a mirror snapshot with the source's.
         :raises VdiExists: there is another volume of that name.
-        :raises SheepdogError: something went wrong; the next run goes on from there.
+        :raises SheepdogError: the run has failed, and the next one resumes it.
         """
         self._redundancy = redundancy
         try:
@@ -138,7 +138,7 @@ class Mirror:
         last = LastGood(now, f"to cluster {self._to}")
         self._source.record(MIRRORED, {identities[name]: last for name in identities if name not in self.failed})
 
-    # ---- what there is
+    # ---- the state of both clusters
 
     def _look(self, names: Iterable[str], replace: bool) -> dict[str, _Pair]:
         """The volumes that may be sent. The others are in ``failed``."""
@@ -170,7 +170,8 @@ class Mirror:
         pairs = {name: pair for name, pair in pairs.items() if name not in self.failed}
         begun = {time_of(pair.arriving) for pair in pairs.values()}
         for pair in pairs.values():
-            # An interrupted run is ended for all its volumes, also those that it had not come to: they are one moment.
+            # An interrupted run is completed for all its volumes, even those that it had not reached, because they
+            # share one point in time.
             unsent = self._ours(pair) - pair.there.keys()
             last = sequence_of(newest(pair.there))
             if pair.note is not None or pair.copy is None:
@@ -179,9 +180,9 @@ class Mirror:
         return pairs
 
     def _admit(self, pair: _Pair, replace: bool) -> None:
-        """The volume of that name in the other cluster is a copy of ours, or there is none.
+        """Checks that the volume of that name in the target is a copy of this one, may be replaced, or is absent.
 
-        :raises VdiExists: it is not.
+        :raises VdiExists: it is another volume.
         :raises VdiLocked: it is to be replaced, and in use.
         """
         name, note, related = pair.name, pair.note, pair.here.keys() & pair.there.keys()
@@ -217,7 +218,7 @@ class Mirror:
                 cluster.remove(pair.name, tag)
 
     def _end_interrupted(self, pairs: dict[str, _Pair]) -> dict[str, _Pair]:
-        """States that were on their way have arrived. Returns the volumes that can get a new one."""
+        """Completes the states of interrupted runs. Returns the volumes that can get a new state."""
         runs: dict[float, list[VolumeState]] = {}
         for pair in pairs.values():
             if pair.pending:
@@ -228,13 +229,13 @@ class Mirror:
             self._bring(states, pairs)
         names = [state.name for states in runs.values() for state in states]
         for name in names:
-            self.failed.pop(name, None)  # a state that cannot be ended must not keep a new one out for ever
+            self.failed.pop(name, None)  # a state that cannot be completed must not block new ones
         return {name: pair for name, pair in pairs.items() if name not in names} | self._look(names, replace=False)
 
     # ---- one state
 
     def _bring(self, states: Sequence[VolumeState], pairs: Mapping[str, _Pair]) -> None:
-        """The copies have these states, or are in ``failed``. What both clusters had before them is gone."""
+        """Sends and commits these states, and removes the older snapshots. Errors go into ``failed``."""
         with ThreadPoolExecutor(VOLUMES, "volume") as volumes:
             try:
                 list(volumes.map(lambda state: self._fill(state, pairs[state.name]), states))
@@ -251,7 +252,7 @@ class Mirror:
                 self._remove(self._target, pair, pair.there)
 
     def _fill(self, state: VolumeState, pair: _Pair) -> None:
-        """The working volume of the copy has the content of ``state``, or the volume is in ``failed``."""
+        """Writes the content of ``state`` to the working volume of the copy. An error goes into ``failed``."""
         try:
             clean = pair.is_clean
             copy = self._claim(state, pair)
@@ -259,7 +260,7 @@ class Mirror:
             if copy.size_bytes != state.size_bytes:
                 pair.claim.step(pair.claim.note, then="size", size=state.size_bytes)
         except RequestError as error:
-            # A write that fails because the copy has a new number would tell the operator nothing.
+            # If the claim was lost, report that instead of the write error that the copy's new vid has caused.
             lost = pair.note is not None and Claim.look(self._target.call, pair.claim.name).note != pair.claim.note
             self._fail(pair.name, Superseded([pair.claim.name]) if lost else error)
 
@@ -267,7 +268,7 @@ class Mirror:
         self.failed[name] = RequestError(f"{name} was not mirrored: {error}", result=error.result)
 
     def _claim(self, state: VolumeState, pair: _Pair) -> VolumeState:
-        """The copy, which no other run can write any more.
+        """Claims the copy, so that no other run can write to it, and returns it.
 
         It has the content of ``pair.ground``, with what an earlier run has sent of this state.
         """
@@ -281,7 +282,7 @@ class Mirror:
             claim.create(note.pack(), state.size_bytes, state.object_bytes, self._redundancy or state.redundancy)
         elif ground is None:
             claim.step(note.pack(), then="renew")
-            Filling(self._target, self._target.state(claim.vid)).clear_from(0)  # a part of a state that is gone
+            Filling(self._target, self._target.state(claim.vid)).clear_from(0)  # remains of an abandoned state
         elif not pair.is_clean:
             claim.step(note.pack(), then="rollback", tag=encode_name(ground.tag), unused=pair.note is None)
         copy = self._target.state(claim.vid)
@@ -292,7 +293,7 @@ class Mirror:
         return copy._replace(size_bytes=max(copy.size_bytes, state.size_bytes))
 
     def _commit(self, states: Sequence[VolumeState], pairs: Mapping[str, _Pair]) -> None:
-        """The copies that are still ours have their new snapshots, all of one moment."""
+        """Takes the new snapshots, at one point in time, of the copies whose claim this run still has."""
         while states:
             expected = [pairs[state.name].claim.expected for state in states]
             try:
@@ -307,7 +308,7 @@ class Mirror:
                 states = [state for state in states if encode_name(state.name) not in error.names]
 
     def _has_arrived(self, state: VolumeState) -> bool:
-        """The order was sent twice because its answer was lost, or another run has ended this state."""
+        """Whether the snapshot exists: the command was repeated after a lost answer, or another run has taken it."""
         try:
             volume.find_vdi(self._target.call, encode_name(state.name), tag=encode_name(state.tag))
         except RequestError:
@@ -315,7 +316,7 @@ class Mirror:
         return True
 
     def _confirm(self, pairs: Sequence[_Pair], frozen: Sequence[VolumeState], now: float) -> None:
-        """The copies have the settings of their volumes, and the second cluster knows how old they are."""
+        """Copies the settings of the volumes to their mirrors, and records in the target how old the mirrors are."""
         settings, sent = self._source.settings(), {state.name for state in frozen}
         owned, wanted = read_ownership(self._source.call), {}
         for pair in pairs:

@@ -30,7 +30,7 @@ def new_tag(target: str, before: Iterable[str], now: float) -> str:
 
 
 def time_of(tag: str) -> float:
-    """When the state was frozen, in seconds since 1970; 0 for a tag of something else."""
+    """When the snapshot was taken, in seconds since 1970; 0 if this is not a mirror's tag."""
     kind, _, when = tag.rpartition(".")
     if not kind.startswith(f"{TAG}."):
         return 0.0
@@ -52,10 +52,10 @@ def newest(tags: Iterable[str]) -> str:
 
 
 class Note(NamedTuple):
-    """What the second cluster knows of a copy.
+    """The target cluster's record of a copy.
 
-    :param source: identity of the first cluster.
-    :param until: the volume had not changed until then since its last complete state; 0 if no run has looked.
+    :param source: the id of the source cluster.
+    :param until: the volume was unchanged from its last complete state until this time; 0 if no run has checked.
     :param arriving: tag of the state that a run began to send last.
     :param ground: tag of the state on top of which that one is written, and ``vid`` the volume that receives it.
     :param promoting: a promotion has begun, so no run may change the copy.
@@ -69,12 +69,12 @@ class Note(NamedTuple):
     promoting: bool = False
 
     def pack(self) -> str:
-        """The text of the setting, which is another one at each call."""
+        """The text of the setting, which differs with each call."""
         return new_note(_WHY, self._asdict())
 
 
 def unpack_note(text: str) -> Note | None:
-    """From the setting of an incomplete volume; ``None`` if that is no copy."""
+    """Parses the setting of an incomplete volume. Returns ``None`` if the volume is not a mirror."""
     try:
         fields = json.loads(text.partition(DETAILS)[2])
         return Note(

@@ -16,10 +16,10 @@ from sheepdog_mirror.notes import newest, time_of, unpack_note
 class Copy(NamedTuple):
     """A copy as operators see it.
 
-    :param since: the last time that its volume is known to have been as its newest complete state, in seconds since
-        1970; 0 if none has arrived.
+    :param since: the last time at which the source volume is known to have equalled the newest complete state, in
+        seconds since 1970; 0 if no state has arrived.
     :param tag: of the snapshot that is this state.
-    :param arriving: a newer state is on its way, or was when its run was interrupted.
+    :param arriving: a newer state is being sent, or its run was interrupted.
     """
 
     name: str
@@ -30,7 +30,7 @@ class Copy(NamedTuple):
 
 
 def copies(cluster: VolumeStates) -> list[Copy]:
-    """Those that a cluster has, by name."""
+    """The mirrors in a cluster, sorted by name."""
     notes = {
         decode_name(name): note
         for name, (_, text) in orders.settings(cluster.call, INCOMPLETE).items()
@@ -50,9 +50,9 @@ def copies(cluster: VolumeStates) -> list[Copy]:
 
 
 def promote(cluster: VolumeStates, name: str) -> Copy:
-    """The copy is a volume like any other, with the content of its newest complete state, which is returned.
+    """Turns the copy into an ordinary volume with the content of its newest complete state, which is returned.
 
-    :raises VdiNotFound: there is no such copy, or nothing has arrived as a whole.
+    :raises VdiNotFound: there is no such copy, or it has no complete state.
     """
     (result,) = promote_all(cluster, [name]).values()
     if isinstance(result, RequestError):
@@ -61,7 +61,7 @@ def promote(cluster: VolumeStates, name: str) -> Copy:
 
 
 def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy | RequestError]:
-    """As ``promote`` for each copy. One that fails has its error in the result, and does not keep the others.
+    """Like ``promote`` for each copy. One that fails has its error in the result, and does not stop the others.
 
     All copies are closed to runs in one step, so those that a run has sent together show the same moment.
     """
@@ -91,7 +91,7 @@ def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy |
 
 
 def _close(cluster: VolumeStates, names: Sequence[str]) -> dict[str, str]:
-    """No run changes these copies any more. Returns their new notes; what is no copy by now is left out."""
+    """Closes these copies to runs, and returns their new notes. Volumes that are no longer copies are left out."""
     closed: dict[str, str] = {}
     waiting = [encode_name(name) for name in dict.fromkeys(names)]
     while waiting:

@@ -12,18 +12,18 @@ from sheepdog.client.connection import Buffer
 from sheepdog.client.states import Filling, VolumeState, VolumeStates
 from sheepdog.errors import TagNotFound
 
-TRANSFERS = 8  # at once
-AHEAD = 32  # objects that are waiting for their turn
+TRANSFERS = 8  # in parallel
+AHEAD = 32  # objects that are queued or in flight
 PART_BYTES = 4 << 20
 OWNER_BYTES = 4
 ZEROS = bytes(PART_BYTES)
 
 Progress = Callable[[int, int], None]
-"""Bytes of changed objects that are done with, and all of them so far."""
+"""Receives the bytes of changed objects that were processed, and their total so far."""
 
 
 class Transfers:
-    """Of one run. Threads may send different volumes at once."""
+    """The transfers of one run. Threads may send different volumes at once."""
 
     def __init__(self, source: VolumeStates, target: VolumeStates, progress: Progress) -> None:
         self._source = source
@@ -40,7 +40,7 @@ class Transfers:
         self._stopped = True
 
     def close(self) -> None:
-        """No thread is left."""
+        """Stops the transfer threads."""
         self._pool.shutdown(cancel_futures=True)
 
     def send(
@@ -52,7 +52,7 @@ class Transfers:
         *,
         trust_holes: bool = True,
     ) -> None:
-        """The copy has the objects of ``state``, and none behind its end.
+        """Writes the objects of ``state`` to the copy, and removes those beyond its end.
 
         :param base: the source's snapshot with the content of ``ground``; without one everything is sent.
         :param copy: at least as large as ``state``. Objects in which it differs from ``ground`` have arrived already.
@@ -104,7 +104,7 @@ class Transfers:
         self._advance(filling.object_bytes)
 
     def _parts(self, filling: Filling, index: int, owner: int, before: int) -> Iterator[tuple[int, Buffer]]:
-        """What differs from what the copy has there."""
+        """The parts of the object that differ from the copy's."""
         below = filling.below(index)
         if below and not before:  # the content of the copy's object is unknown
             ranges: Sequence[tuple[int, int]] = [(0, filling.object_bytes)]
@@ -133,7 +133,7 @@ class Transfers:
 
 
 def _owners(cluster: VolumeStates, state: VolumeState | None, objects: int) -> list[int]:
-    """Of so many objects; 0 where there is none, or no such state."""
+    """The owners of the first ``objects`` objects; 0 for a hole, or if there is no state."""
     owners = b"" if state is None else cluster.owners(state.vid, state.span)
     return memoryview(owners.ljust(objects * OWNER_BYTES, b"\0")).cast("I")[:objects].tolist()
 
@@ -145,6 +145,6 @@ def _require(cluster: VolumeStates, state: VolumeState) -> None:
 
 
 def _raise(ended: Iterable[Future[None]]) -> None:
-    """:raises Exception: what one of them ended with."""
+    """:raises Exception: the error of the first of these futures that has failed."""
     for future in ended:
         future.result()
