@@ -1,7 +1,7 @@
 """Drains one disk of a node: its shards move to the node's other disks, and then the disk is unplugged.
 
-The operator's wish is a cluster setting, so the node takes the work up again after a restart. The shards move as they
-do after a disk was added: the store reports them as misplaced, and recovery relocates each one durably.
+The request is stored as a cluster setting, so the node resumes the drain after a restart. The shards move as they do
+after a disk was added: the store reports them as misplaced, and recovery relocates each one durably.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from sheepdog.modules import (
 logger = logging.getLogger(__name__)
 
 LOOK_S = 1.0
-AGAIN_LOOKS = 30  # between two recoveries, while some shards cannot be moved
+AGAIN_LOOKS = 30  # polls between two recoveries, while some shards cannot be moved
 
 
 def _work(node: NodeId, path: str) -> Work:
@@ -57,7 +57,7 @@ class DiskDrains(Kind):
         context.tables.follow(subjects.DRAINING_DISK, lambda _: context.jobs.wake())
 
     def path(self, node: NodeId) -> str:
-        """Of the node's disk that is being drained; empty for none."""
+        """The path of the node's disk that is being drained; empty for none."""
         return self._settings.text(subjects.DRAINING_DISK, node.text.encode()) or ""
 
     async def begin(self, nodes: list[Node], path: str) -> Node:
@@ -96,7 +96,7 @@ class DiskDrains(Kind):
         return node, plan
 
     async def _check_class(self, survey: Survey, node: Node, path: str) -> None:
-        """The volumes of the disk's class go to the node's other disks of that class, or else to other nodes."""
+        """Checks the room for the disk's class: on the node's other disks of that class, or else on other nodes."""
         name = survey.health[node.id].get("disk_classes", {}).get(path)
         if name and any(kind.disk_class == name for kind in self._surveyor.redundancies(survey)):
             part = survey.of_class(name)
@@ -106,7 +106,7 @@ class DiskDrains(Kind):
                 await self._surveyor.check_room(part, [node.id], f"{path} of {node.id.text}")
 
     async def end(self, nodes: list[Node], path: str) -> None:
-        """The disk will store its share again, unless it has been unplugged already."""
+        """Cancels the drain. The disk stores its share again, unless it has been unplugged already."""
         path = path.rstrip("/") or "/"
         if owners := [node for node in nodes if self.path(node.id) == path]:
             await self._settings.change(
@@ -128,7 +128,7 @@ class DiskDrains(Kind):
             await self._settings.change([Change(subjects.DRAINING_DISK, work.target.encode(), None)])
 
     async def step(self, work: Work, progress: Progress) -> None:
-        """Returns when the disk is out of use, or the setting names it no more."""
+        """Returns when the disk is out of use, or the setting no longer names it."""
         await self._settings.complete()
         member, name, path = self._member, work.target.encode(), self.path(self._state.me.id)
         if not path:
@@ -155,7 +155,7 @@ class DiskDrains(Kind):
         return Outcome(FAILED, "it is the last disk of its node") if path in self._member.disks() else Outcome(DONE)
 
     def _can_leave(self, path: str) -> bool:
-        """It may have failed meanwhile, or all other disks may have."""
+        """Whether the disk is in use and is not the node's last one. It or all others may have failed meanwhile."""
         disks = self._member.disks()
         return path in disks and len(disks) > 1
 

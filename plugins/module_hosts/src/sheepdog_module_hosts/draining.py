@@ -1,6 +1,6 @@
 """Drains nodes: they give up their vnodes, and hand over their objects as after any other change of weights.
 
-The operator's wish is a cluster setting. The node that it names announces a record with ``drain_zones``, which starts
+The request is stored as a cluster setting. The node that it names announces a record with ``drain_zones``, which starts
 an epoch in which it stores nothing. It stays a member and keeps its shards as stale ones until that epoch is clean, so
 no object has fewer copies at any time. Its epoch files remember the record across a restart.
 
@@ -71,7 +71,7 @@ class HostDrains(Kind):
         return min(int(text), ZONES_MAX) if text.isascii() and text.isdigit() else 0
 
     async def begin(self, nodes: Collection[Node], away: Collection[NodeId]) -> None:
-        """The nodes will give up their vnodes. The caller holds the cluster-wide lock.
+        """Starts to drain the nodes. The caller holds the cluster-wide lock.
 
         :param away: nodes that are in maintenance.
         :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, the feature is off.
@@ -107,7 +107,7 @@ class HostDrains(Kind):
         return survey, plan
 
     async def end(self, nodes: Collection[Node]) -> None:
-        """The nodes will store their share again."""
+        """Cancels the drain, so that the nodes store their share again."""
         await self._settings.change([Change(subjects.DRAINING, node.id.text.encode(), None) for node in nodes])
 
     # ---- the job
@@ -147,7 +147,7 @@ class HostDrains(Kind):
         return state.serving and (not state.settings_complete or state.me.drain_zones != self.zones(state.me.id))
 
     async def _announce(self) -> None:
-        """Tries until the record of this sheep says what the setting says."""
+        """Retries until the announced record of this sheep matches the setting."""
         state = self._state
         while self._is_outdated():
             try:

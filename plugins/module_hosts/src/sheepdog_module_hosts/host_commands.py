@@ -38,11 +38,11 @@ class HostCommands:
         context.add_command(commands.Remove, self._remove)
 
     async def facts(self) -> Answer:
-        """For health.
+        """The facts that this module adds to the health report.
 
-        ``maintenance``: node -> seconds until it expires; ``drains_disks``: this sheep
-        can; ``draining_disk``: the path of the one that it drains; ``drain``: of this sheep, empty or ``suspended``
-        for lack of zones, ``running`` or ``done``.
+        ``maintenance``: node -> seconds until it expires. ``drains_disks``: whether this sheep can drain disks.
+        ``draining_disk``: the path of the disk that it is draining. ``drain``: the state of this sheep's own drain,
+        which is empty, ``suspended`` for lack of zones, ``running`` or ``done``.
         """
         state = self._state
         drain = ""

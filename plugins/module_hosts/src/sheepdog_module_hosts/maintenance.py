@@ -1,8 +1,8 @@
 """Maintenance of hosts: a cluster setting that makes recovery wait for them (``recovery.deferral``), and its expiry.
 
 A member that sees the setting being made counts the duration on its monotonic clock, so wall clocks do not matter. One
-that learns of it later has only the wall clock to go by. It stops waiting when that says so, but it ends the
-maintenance for the whole cluster only if it is the oldest member, which means that no better informed one is left.
+that learns of it later has only the wall clock. It stops waiting when that says so, but it ends the maintenance for the
+whole cluster only if it is the oldest member, which means that no better informed one is left.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class HostMaintenance:
         context.tables.follow(subjects.MAINTENANCE, self._changed)
 
     def nodes(self) -> dict[NodeId, Node]:
-        """Their records from when the maintenance began."""
+        """The nodes in maintenance, with their records from when it began."""
         return {entry.awaited.node.id: entry.awaited.node for entry in self._entries.values()}
 
     def left_s(self) -> dict[str, int]:
@@ -66,7 +66,7 @@ class HostMaintenance:
         return {one.node.id.text: max(ceil(one.until_s - now_s), 1) for one in awaited}
 
     async def begin(self, nodes: Collection[Node], duration_s: int) -> None:
-        """The nodes are in maintenance for that long from now. The caller holds the cluster-wide lock.
+        """Puts the nodes into maintenance for that long from now. The caller holds the cluster-wide lock.
 
         :raises RequestError: HALT, the cluster cannot do without them and the others that are in maintenance.
         :raises InvalidParameters: the duration is too long.
@@ -82,7 +82,7 @@ class HostMaintenance:
         logger.info("maintenance of %s begins, for %d s", node_names(nodes), duration_s)
 
     async def end(self, nodes: Collection[Node]) -> None:
-        """The nodes are not in maintenance. Recovery no longer waits for those that are absent."""
+        """Ends the maintenance of the nodes. Recovery no longer waits for those that are absent."""
         await self._settings.change([_change(node.id, None) for node in nodes])
 
     async def _check(self, nodes: Collection[Node]) -> None:
@@ -141,7 +141,7 @@ def _change(node: NodeId, text: str | None) -> Change:
 
 
 def _quorum_obstacle(survey: Survey, gone: Collection[NodeId]) -> str | None:
-    """Why the cluster would stop without these members. Only the Raft driver tells who votes."""
+    """Why the cluster would stop without these members. Only the Raft driver reports its voters."""
     voters = survey.voters
     left = len(set(voters).intersection(survey.raft_addresses(gone)))
     if voters and 2 * left <= len(voters):

@@ -1,4 +1,4 @@
-"""Removes nodes for good: takes away their votes and certificates, and records that nobody expects them back.
+"""Removes nodes permanently: takes away their votes and certificates, and records that they will not return.
 
 The votes go first, and everything else is one change of settings, so an interrupted removal can be repeated.
 """
@@ -25,7 +25,7 @@ class HostRemoval:
         self._member = context.member
 
     def names(self) -> list[str]:
-        """Of the removed nodes."""
+        """The names of the removed nodes."""
         return sorted(name.decode("ascii", "replace") for name in self._settings.of(subjects.REMOVED))
 
     def is_revoked(self, node: NodeId) -> bool:
@@ -117,7 +117,7 @@ class HostRemoval:
             await self._member.replace_voter(voter, heirs[number] if number < len(heirs) else working[0])
 
     def _votes_of(self, survey: Survey, nodes: Collection[Node]) -> list[str]:
-        """A member tells its Raft address. Of one that is down, only the host is known."""
+        """The nodes' voters. A member reports its Raft address, but of one that is down only the host is known."""
         told = {survey.health[node.id]["driver"].get("answers_at") for node in nodes if node.id in survey.health}
         hosts = [node.id.host for node in nodes if node.id not in survey.health]
         living = survey.raft_addresses()
