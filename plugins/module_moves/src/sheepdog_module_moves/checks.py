@@ -18,7 +18,7 @@ OBJECT_BYTES_MAX = 16 << 20  # of a volume that is moved to or from erasure codi
 
 
 class MoveChecks:
-    """Changes nothing, and needs no lock."""
+    """The checks and space estimates for moves. They change nothing, and need no lock."""
 
     def __init__(self, context: ModuleContext) -> None:
         self._state = context.state
@@ -26,7 +26,7 @@ class MoveChecks:
         self._room = context.placement
 
     def redundancy(self, header: InodeHeader) -> CopyPolicy:
-        """That of a working volume, with its stripe unit."""
+        """The redundancy of a working volume, with its stripe unit."""
         known = self._state.vdis.get(header.vdi_id)
         unit_shift = known.unit_shift if known is not None and header.copy_policy else 0
         return CopyPolicy(header.nr_copies, header.copy_policy, unit_shift)

@@ -1,7 +1,7 @@
 """Moves a volume with its snapshots to another redundancy, and flattens clones (docs/move.md).
 
-A command records the intent as a setting of the volume. The oldest member does the work in *rounds*. Each round looks
-at the present state, so a rename, a snapshot, a rollback or the death of that member only causes another round.
+A command records the intent as a setting of the volume. The oldest member does the work in *rounds*. Each round reads
+the current state, so a rename, a snapshot, a rollback or the death of that member only causes another round.
 
 A flatten copies the objects that the volume shares with other volumes, as a guest's first write does. A move does that
 too. It gives the working volume a new vid with the new redundancy, and leaves the older vids to ``Placement.recode``.
@@ -136,7 +136,7 @@ class Reshaping(Kind):
     ) -> Answer:
         """Records the intent, unless it is there already, and returns its job.
 
-        :param why: the move that was under way has ended.
+        :param why: the reason that is recorded for a running move that this one replaces.
         """
         _, header = found.found()
         self._catalog.refuse_incomplete(header.name, b"", 0)
@@ -196,7 +196,7 @@ class Reshaping(Kind):
         return [self._work(name, intent) for _, name, intent in self._intents().values()]
 
     async def look(self) -> None:
-        """Every switch begins an epoch. Once in each, the inodes of moved volumes get the redundancy that they have."""
+        """Writes the actual redundancy to the inodes of moved volumes, once per epoch. Every switch begins an epoch."""
         if self._state.epoch != self._recorded and self._jobs.leads() and not self._intents():
             self._recorded = self._state.epoch
             await self._placement.record_all()
