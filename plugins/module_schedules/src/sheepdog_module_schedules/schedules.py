@@ -1,7 +1,7 @@
 """Runs the schedules (``model.schedule``) on the oldest member.
 
 The last run of each schedule is a setting too, so another member can take over without a handover. A snapshot has the
-time in its tag, and is not taken twice. A command of dog can be repeated, and continues where it was.
+time in its tag, and is not taken twice. A dog command can be repeated, and resumes where it stopped.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ from sheepdog.modules import (
     subjects,
 )
 
-TENANT_SUFFIX = "-tenant"  # so that the retentions of an operator and of a tenant never meet
+TENANT_SUFFIX = "-tenant"  # keeps the retention rules of operators and tenants apart
 
 logger = logging.getLogger(__name__)
 
 SNAPSHOTS = Work("schedule-snapshots", "scheduled snapshots")
 RETRY_S = 60.0  # after snapshots that could not be made
 COMMAND_RETRY_S = 600.0
-SKIP_S = 900.0  # later than that, it was missed
+SKIP_S = 900.0  # a run that is later than this counts as missed
 STEP_S = 60.0  # a clock that is set back by less does not make anything due twice
-AT_ONCE = 256  # schedules or volumes that are looked at without a break
+AT_ONCE = 256  # schedules or volumes that are processed between yields to the event loop
 TOGETHER_MAX = 256
 COMMANDS_MAX = 4  # that run at the same time
 ERROR_MAX = 500
@@ -81,8 +81,8 @@ class Schedules(Kind):
         self._leads = context.jobs.leads
         self._clock = context.services.clock
         self._run_dog = context.run_dog
-        self._schedules: dict[Key, Schedule] | None = None  # as they were set when we last looked
-        self._due: dict[Key, float] = {}  # when to look at each again
+        self._schedules: dict[Key, Schedule] | None = None  # as last loaded from the settings
+        self._due: dict[Key, float] = {}  # when each is due next
         self._looked = 0.0
         self._edits = 0  # of schedules, counted to notice one during a wait
         self._runs: dict[str, tuple[Work, Step]] = {}  # that are due, by id
@@ -113,7 +113,7 @@ class Schedules(Kind):
         return schedule_rules.unpack_run(self._settings.text(subject + subjects.RUN, name))
 
     def failing(self) -> Mapping[str, str]:
-        """The operator's schedules whose last run failed, and why. That of a tenant is not the cluster's trouble."""
+        """The operator's schedules whose last run failed, and why. Tenants' failures do not affect the health."""
         return {
             decode_name(name): why
             for (subject, name), why in self._failing.items()
@@ -127,7 +127,7 @@ class Schedules(Kind):
         """Finds what is due."""
         self._runs = {number: run for number, run in self._runs.items() if number in self._running}
         if not (self._settings.of(subjects.SCHEDULE) or self._settings.of(subjects.TASK)) or not self._leads():
-            self._schedules = None  # another one has had its turn when we lead again
+            self._schedules = None  # reload later, because another leader may run schedules meanwhile
             return
         now = self._clock.time()
         schedules, edits = self._schedules, self._edits
@@ -160,7 +160,7 @@ class Schedules(Kind):
         try:
             outcome = await self._runs[work.id][1](progress)
         except SheepdogError:
-            self._schedules = None  # the next look finds what is left to do
+            self._schedules = None  # the next poll finds what is left to do
             del self._runs[work.id]
             raise
         finally:
@@ -176,7 +176,7 @@ class Schedules(Kind):
         await self._settings.change_even_if_full([ended])
 
     async def _learn(self, now: float) -> dict[Key, Schedule]:
-        """All schedules; and when each is due next, by what was done."""
+        """Loads all schedules, and computes from their last runs when each is due next."""
         schedules: dict[Key, Schedule] = {}
         self._due = {}
         settings = [
@@ -200,7 +200,7 @@ class Schedules(Kind):
         """Records the result of a run, and when the next one is due."""
         subject, name = key
         if name not in self._settings.of(subject):
-            return  # it was taken back meanwhile
+            return  # the schedule was removed meanwhile
         due = self._last_run(subject, name).due if error else schedule.last(now)
         now = min(now, self._clock.time())  # the clock may have been set back while a command ran
         self._due[key] = now + retry_s if error else schedule.next(now)
@@ -279,7 +279,10 @@ class Schedules(Kind):
         named = {name: one for name, one in plans.items() if not _is_wide(name, one)}
 
         def holds(volume: bytes) -> bool:
-            """The labels say which retentions apply. A rename or a deletion takes them away from the name."""
+            """Whether the plans and the volume's labels, which select its retention rules, are unchanged.
+
+            A rename or a deletion takes the labels away from the name.
+            """
             return valid() and self._settings.of(subjects.LABELS).get(volume) == labelled.get(volume)
 
         for name in due:
@@ -300,7 +303,7 @@ class Schedules(Kind):
                 if not going_on():
                     return
                 if all(_is_idle(volumes[one], listed, suffix) for one in group):
-                    continue  # each snapshot takes one of 16 million numbers, for good unless they are used again
+                    continue  # each snapshot uses one of 16 million vids, permanently unless they are recycled
                 tag = _free_tag(schedule.last(now), [kept.get(one, []) for one in group], suffix)
                 try:
                     for made in await self._make(orders, group, tag) if tag else ():
@@ -323,10 +326,10 @@ class Schedules(Kind):
                 return [await orders.snapshot(names[0], tag)]
             return await orders.snapshot_together(names, tag)
         except VdiExists:
-            return []  # by the one who did this before us
+            return []  # an earlier leader has taken them
 
     def _means(self, name: bytes, schedule: Schedule) -> Callable[[str], bool]:
-        """Whether a schedule for several volumes is about the one of that name."""
+        """A function that says whether a schedule for several volumes applies to the volume of a name."""
         scope = Scope.from_key(schedule.tenant) if schedule.tenant else Scope()
         compiled = None if schedule.labels else schedule_rules.pattern(decode_name(name))
 
@@ -348,11 +351,11 @@ class Schedules(Kind):
         suffix: str,
         valid: Callable[[], bool],
     ) -> None:
-        """Of the volume's snapshots by schedules those are left that one of its schedules keeps."""
+        """Deletes the volume's scheduled snapshots that none of its schedules keeps."""
         ordered = sorted(snapshots, key=lambda volume: volume.snap_id)
         times = {when: volume for volume in ordered if (when := schedule_rules.time_of(volume.tag, suffix)) is not None}
         if not all(schedule.retention for schedule in keepers):
-            return  # one keeps all
+            return  # a schedule without retention keeps all
         kept = {when for schedule in keepers for when in schedule.retention.kept(times)}
         for when in sorted(set(times) - kept):
             if not valid():
@@ -369,7 +372,7 @@ class Schedules(Kind):
 def _free_tag(due: float, snapshots: Sequence[Sequence[VolumeInfo]], suffix: str) -> str:
     """The tag for a group of volumes that have these snapshots; empty if all have that of ``due`` as their newest.
 
-    An older snapshot has the tag if the clock was ahead when it was made. Then a later second stands in.
+    An older snapshot has the tag if the clock was ahead when it was made. Then the next free second is used.
     """
     tag = schedule_rules.tag_of(due, suffix)
     if all(its and max(its, key=lambda volume: volume.snap_id).tag == tag for its in snapshots):
@@ -386,12 +389,12 @@ def _is_tenants(text: str) -> bool:
 
 
 def _is_ours(vdi: ListedVdi, suffix: str) -> bool:
-    """A snapshot that some schedule has made."""
+    """Whether a schedule has taken this snapshot."""
     return vdi.header.is_snapshot and schedule_rules.time_of(decode_name(vdi.header.tag), suffix) is not None
 
 
 def _is_idle(vdi: ListedVdi, listed: Mapping[int, ListedVdi], suffix: str) -> bool:
-    """The volume has what its last snapshot has, which is one of ours."""
+    """Whether the volume is unchanged since its last snapshot, and a schedule has taken that one."""
     before = listed.get(vdi.header.parent_vdi_id)
     if before is None or before.header.name != vdi.header.name or not _is_ours(before, suffix):
         return False
@@ -401,7 +404,7 @@ def _is_idle(vdi: ListedVdi, listed: Mapping[int, ListedVdi], suffix: str) -> bo
 
 
 def _is_wide(name: bytes, schedule: Schedule) -> bool:
-    """It can be about several volumes."""
+    """Whether the schedule can apply to several volumes."""
     return bool(schedule.labels) or schedule_rules.is_pattern(decode_name(name))
 
 
@@ -409,5 +412,5 @@ async def _filtered(means: Callable[[str], bool], names: Sequence[str]) -> list[
     found: list[str] = []
     for start in range(0, len(names), AT_ONCE):
         found += filter(means, names[start : start + AT_ONCE])
-        await anyio.lowlevel.checkpoint()  # others get their turn
+        await anyio.lowlevel.checkpoint()  # lets other tasks run
     return found
