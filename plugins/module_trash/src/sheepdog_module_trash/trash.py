@@ -149,7 +149,7 @@ class Trash(Kind):
         return [Change(subjects.TENANT_HOSTS, identity.encode(), after.pack())] * (after != before)
 
     async def _move(self, lock: HeldLock, entry: Trashed) -> None:
-        """Can be repeated."""
+        """Turns the volume into its snapshot in the trash. Can be repeated."""
         name, target = encode_name(entry.name), trash_rules.stored_name(entry.id)
         await self._catalog.retire(lock, entry.vid, name, target, entry.deleted)
 
