@@ -60,7 +60,7 @@ def test_known_stripe(coder):
 
 
 def test_vectors(coder):
-    """Every recorded code gives the original's parity, strip for strip."""
+    """Every recorded code gives the original's parity, shard for shard."""
     recorded = vectors()["erasure"]
     assert recorded["stripe_bytes"] == 512
     for code in recorded["codes"]:
@@ -91,7 +91,7 @@ def test_coders_agree(coder, data, parity):
 @pytest.mark.parametrize("data", [2, 4, 16])
 @pytest.mark.parametrize("length", [PART_BYTES, PART_BYTES + 512, 6 * PART_BYTES - 512])
 def test_encoded_in_parts(coder, data, length):
-    """Strips of a long write are those that its stripes have, whichever part they were cut with."""
+    """A long write that is encoded in parts gives the same shards as one that is encoded whole."""
     content = random.Random(length).randbytes(length)
     width = 512 // data
     rows = [b"".join(content[at : at + width] for at in range(k * width, length, 512)) for k in range(data)]
@@ -129,7 +129,7 @@ def test_every_loss_of_two_of_six(coder):
 
 
 def test_degraded_read_is_narrow(coder):
-    """A lost strip costs d short reads, not whole stripes of everything."""
+    """A lost shard costs d short reads, not whole stripes of everything."""
     scheme = ErasureFactory(coder).scheme(0x22, 6)
 
     plan = scheme.plan_read(10, 20, [1, 2, 3, 4])

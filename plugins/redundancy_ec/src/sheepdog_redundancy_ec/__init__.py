@@ -1,9 +1,9 @@
-"""Erasure coding: an object becomes d data strips and p parity strips, and any d of them are the object again.
+"""Erasure coding: an object becomes d data shards and p parity shards, and any d of them can rebuild it.
 
 The code is systematic Reed-Solomon over GF(2^8), byte for byte the one of the original (``galois`` builds its matrix).
 Objects are cut into stripes of d units (``scheme``): stripes of 512 bytes as in the original, or units of the size that
-core asks for. The arithmetic is done by the fastest thing installed (``coders``): ISA-L from the pyeclib wheel or from
-Debian, else zfec, else plain Python; all give the same bytes.
+core asks for. The fastest installed coder does the arithmetic (``coders``): ISA-L from the pyeclib wheel or from
+Debian, else zfec, else plain Python. All give the same bytes.
 """
 
 from __future__ import annotations

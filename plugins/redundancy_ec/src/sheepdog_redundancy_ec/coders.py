@@ -1,8 +1,8 @@
-"""Who does the arithmetic: ISA-L, zfec or plain Python. All give the same bytes.
+"""The implementations of the arithmetic: ISA-L, zfec and plain Python. All give the same bytes.
 
-A coder multiplies strips by a matrix and is otherwise without knowledge. ISA-L is preferred: 4+2 encodes at about
-11 GB/s on one core, against 0.9 for zfec and 0.2 for plain Python. It is called through ctypes, which gives up the
-interpreter lock meanwhile. Each coder proves itself on a known stripe before it is used.
+A coder only multiplies shards (``strips`` in the code) by a matrix. ISA-L is preferred: 4+2 encodes at about 11 GB/s on
+one core, against 0.9 for zfec and 0.2 for plain Python. It is called through ctypes, which releases the GIL meanwhile.
+Each coder is tested on a known stripe before it is used.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ logger = logging.getLogger(__name__)
 
 
 class CoderUnavailable(Exception):
-    """The library is not installed or does not compute what it should."""
+    """The library is not installed, or computes wrong results."""
 
 
 class Coder(ABC):
-    """Makes strips out of strips. Thread-safe. Strips of one call have one length."""
+    """Computes shards from other shards. Thread-safe. All shards of one call have the same length."""
 
     name: str
 
     @abstractmethod
     def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
-        """The parity strips of the d data strips, in order."""
+        """The parity shards of the d data shards, in order."""
 
     @abstractmethod
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
-        """The wanted strips, in that order, from any d others."""
+        """The wanted shards, in that order, from any d others."""
 
     def complete(self, code: Code, strips: memoryview, length: int, distance: int) -> None:
-        """The parity strips follow the data strips in ``strips``, where one begins every ``distance`` bytes."""
+        """Writes the parity shards after the data shards in ``strips``, where one begins every ``distance`` bytes."""
         places = [strips[at : at + length] for at in range(0, (code.data + code.parity) * distance, distance)]
         for place, parity in zip(places[code.data :], self.encode(code, places[: code.data]), strict=True):
             place[:] = parity
@@ -66,7 +66,7 @@ class IsalCoder(Coder):
         return tables
 
     def _compute(self, rows: Matrix, addresses: Sequence[int], length: int) -> None:
-        """:param addresses: of the strips that are given, then of the results."""
+        """:param addresses: of the source shards, and then of the results."""
         pointers = array("L", addresses)  # a long is as wide as an address
         sources, given = pointers.buffer_info()[0], len(rows[0])
         self._encode_data(length, given, len(rows), self._tables(rows), sources, sources + given * pointers.itemsize)
@@ -95,13 +95,13 @@ class IsalCoder(Coder):
 
 
 def _writable(strip: Buffer) -> memoryview:
-    """Of no other memory does ctypes tell the address."""
+    """A writable view or copy, because ctypes only gives the address of writable memory."""
     view = memoryview(strip)
     return memoryview(bytearray(view)) if view.readonly else view
 
 
 def _address(memory: memoryview) -> int:
-    """Good for as long as the caller keeps it."""
+    """The address of the memory, which is valid for as long as the caller keeps the view."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
@@ -161,9 +161,9 @@ CODERS: Mapping[str, Callable[[], Coder]] = {
 
 
 def make_coder(name: str) -> Coder:
-    """A coder that has proved itself.
+    """Creates a coder and tests it on a known stripe.
 
-    :raises CoderUnavailable: it is not installed, or it computes something else (then nothing must be stored with it).
+    :raises CoderUnavailable: it is not installed, or computes wrong results and must not be used.
     """
     coder = CODERS[name]()
     code = make_code(4, 2)

@@ -4,9 +4,9 @@ Field: polynomials over GF(2) modulo x^8+x^4+x^3+x^2+1 (0x11d), generator 2. Add
 through logarithms.
 
 Matrix: take the (d+p) x d Vandermonde matrix whose row 0 is (1, 0, ..., 0) and whose row r >= 1 is α^((r-1)·column),
-and multiply it by the inverse of its top d x d part. The top becomes the identity, so data strips are stored as is,
-and any d rows can still be inverted (L. Rizzo, "Effective Erasure Codes for Reliable Computer Communication
-Protocols", 1997).
+and multiply it by the inverse of its top d x d part. The top becomes the identity, so data shards are stored as is, and
+any d rows can still be inverted (L. Rizzo, "Effective Erasure Codes for Reliable Computer Communication Protocols",
+1997).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def inverse(a: int) -> int:
 
 @lru_cache(maxsize=256)
 def product_table(factor: int) -> bytes:
-    """``table[x]`` is ``factor * x``: what ``bytes.translate`` needs to multiply a whole strip."""
+    """``table[x]`` is ``factor * x``: what ``bytes.translate`` needs to multiply a whole shard."""
     return bytes(multiply(factor, x) for x in range(256))
 
 
@@ -91,25 +91,25 @@ def invert_matrix(matrix: Sequence[Row]) -> Matrix:
 
 @dataclass(frozen=True)
 class Code:
-    """A d:p code. Strips 0..d-1 are data, d..d+p-1 are parity."""
+    """A d:p code. Shards 0..d-1 are data, d..d+p-1 are parity."""
 
     data: int
     parity: int
     matrix: Matrix
-    """(d+p) x d; strip r is row r times the data strips."""
+    """(d+p) x d; shard r is row r times the data shards."""
 
     @property
     def parity_rows(self) -> Matrix:
         return self.matrix[self.data :]
 
     def recipe(self, sources: tuple[int, ...], wanted: tuple[int, ...]) -> Matrix:
-        """Rows that make the wanted strips out of d source strips, in the order of ``sources``."""
+        """The rows that compute the wanted shards from d source shards, in the order of ``sources``."""
         return _recipe(self.data, self.parity, sources, wanted)
 
 
 @lru_cache(maxsize=64)
 def make_code(data: int, parity: int) -> Code:
-    """The code for ``data`` and ``parity`` strips."""
+    """The code for ``data`` data shards and ``parity`` parity shards."""
     vandermonde = [bytes([1]) + bytes(data - 1)]
     for row in range(data + parity - 1):
         vandermonde.append(bytes(EXPONENTIALS[row * column % ORDER] for column in range(data)))

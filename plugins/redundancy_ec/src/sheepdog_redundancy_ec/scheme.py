@@ -25,7 +25,7 @@ from sheepdog_redundancy_ec.coders import Coder, fastest_coder
 from sheepdog_redundancy_ec.galois import POLYNOMIAL, make_code
 
 STRIPE_BYTES = 512  # of the classic layout
-PART_BYTES = 256 << 10  # are encoded as soon as they are cut, while the processor still has them in its cache
+PART_BYTES = 256 << 10  # encoded right after they are split, while they are still in the CPU's cache
 DATA_STRIPS = (2, 4, 8, 16)
 PARITY_MAX = 15
 
@@ -33,7 +33,7 @@ PARITY_MAX = 15
 def unpack_policy(policy: int) -> tuple[int, int]:
     """(data, parity) of a policy byte.
 
-    :raises ConfigError: it is no erasure code.
+    :raises ConfigError: it is not an erasure code.
     """
     data, parity = (policy >> 4) * 2, policy & 15
     if not 0 <= policy <= 0xFF or data not in DATA_STRIPS or not 1 <= parity <= PARITY_MAX:
@@ -44,7 +44,7 @@ def unpack_policy(policy: int) -> tuple[int, int]:
 
 
 class ErasureScheme(RedundancyScheme):
-    """``data`` + ``parity`` strips.
+    """An erasure code with ``data`` + ``parity`` shards.
 
     :param unit_bytes: 0 for the classic layout.
     """
@@ -146,8 +146,8 @@ class ErasureScheme(RedundancyScheme):
         needed = self._needed(offset_bytes, length_bytes)
         if all(index in available for index in needed):
             return [ShardRange(index, start, end - start) for index, (start, end) in needed.items()]
-        # Something is missing. The same places of any d shards give it back; data shards come first because
-        # what is read of them need not be computed.
+        # A shard is missing. The same range of any d shards can rebuild it. Data shards come first, because their bytes
+        # need not be computed.
         usable = sorted(index for index in set(available) if 0 <= index < self._shards)
         if len(usable) < self._data:
             return None
@@ -172,7 +172,7 @@ class ErasureScheme(RedundancyScheme):
             )
         if len(needed) == 1:
             ((index, (low, high)),) = needed.items()
-            if high - low == length_bytes:  # inside one strip
+            if high - low == length_bytes:  # inside one unit
                 start, data = got[index]
                 return memoryview(data)[low - start : high - start]
         first_stripe = offset_bytes // self._stripe_bytes
@@ -187,7 +187,7 @@ class ErasureScheme(RedundancyScheme):
         return result[skip : skip + length_bytes]
 
     def _place(self, result: memoryview, data: memoryview, index: int, position: int) -> None:
-        """``data``, which starts at ``position`` of shard ``index``, is at its places in whole stripes ``result``."""
+        """Copies ``data``, which starts at ``position`` of shard ``index``, into the whole stripes in ``result``."""
         width = self._strip_bytes
         head = min(-position % width, len(data))
         tail = (len(data) - head) % width
@@ -218,7 +218,7 @@ class ErasureScheme(RedundancyScheme):
 class ErasureFactory(RedundancyFactory):
     """Makes d:p schemes.
 
-    :param coder: who does the arithmetic; the fastest that works here when ``None``.
+    :param coder: does the arithmetic; ``None`` for the fastest one that works here.
     """
 
     def __init__(self, coder: Coder | None = None) -> None:
