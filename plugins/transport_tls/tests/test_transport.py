@@ -142,7 +142,7 @@ class TestWho:
 
     @pytest.mark.anyio
     async def test_renewed(self, transport, certificates):
-        """A new certificate is used for the next connection; those that exist go on."""
+        """A new certificate is used for the next connection, and existing connections stay open."""
         address, receivers = await self._listen(transport)
         former = await transport.connect(address, RecordingReceiver)
         await until(lambda: receivers, "the first connection")

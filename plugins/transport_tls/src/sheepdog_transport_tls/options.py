@@ -15,12 +15,12 @@ _USAGE = "use tls:cert=FILE, then any of key=FILE, ca=FILE, renew=FILE, plain=an
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """Files, all absolute, and who may do without them.
+    """The certificate files, as absolute paths, and where plain connections are allowed.
 
     :param cert: our certificate; by default key and authority are in the same file.
-    :param ca: certificates of the authorities that are believed.
-    :param renew: an authority, to renew the certificate with in time.
-    :param plain_anywhere: whoever speaks no TLS is served, and spoken to, as over ``tcp``.
+    :param ca: the certificates of the trusted authorities.
+    :param renew: an authority that renews the certificate before it expires.
+    :param plain_anywhere: peers without TLS are accepted and contacted, as over ``tcp``.
     """
 
     cert: str
@@ -33,7 +33,7 @@ class TlsOptions:
     def parse(cls, text: str) -> TlsOptions:
         """The options that ``text`` states.
 
-        :raises ConfigError: no certificate, an unknown key, or a value that makes no sense.
+        :raises ConfigError: no certificate, an unknown key, or an invalid value.
         """
         given = PluginOptions("tls", text, _USAGE, keys=(*FILES, "plain"), words_max=0)
         if "cert" not in given:
@@ -42,8 +42,8 @@ class TlsOptions:
         return cls(**paths, plain_anywhere=given.choice("plain", LOOPBACK, (LOOPBACK, ANYWHERE)) == ANYWHERE)
 
     def credentials(self) -> Credentials:
-        """What is in the files.
+        """Loads the files.
 
-        :raises ConfigError: it cannot be used.
+        :raises ConfigError: they cannot be used.
         """
         return Credentials(self.cert, self.key, self.ca, self.renew)

@@ -1,13 +1,13 @@
 """TLS over the built-in transport, and plain connections beside it at the same port.
 
-The first byte tells them apart: a TLS handshake begins with 0x16, a request of the classic protocol with its version,
-which is never that. Plain connections are for clients on the same host: over loopback, from the address that they
-connect to, or through a Unix socket. Who comes plain from elsewhere is a stranger, to whom core answers in words that
-tools of any age know. With ``--local-access socket`` every plain TCP connection is a stranger's.
+The first byte distinguishes them: a TLS handshake begins with 0x16, and a request of the classic protocol with its
+version, which is never that. Plain connections are for clients on the same host: over loopback, from the address that
+they connect to, or through a Unix socket. A plain client from elsewhere is a *stranger*, which core refuses with an
+error that tools of any release understand. With ``--local-access socket`` every plain TCP client is a stranger.
 
 Unfinished handshakes and the connections of strangers are limited in number and in time.
 
-Identity is the authority and a role in the certificate, never a name or an address.
+A peer is identified by the authority and the role in its certificate, never by a host name or an address.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ FIRST_BYTES = 4096  # of the first receive
 
 
 class SecureTransport(Transport):
-    """Everybody at the other end has a certificate, or is on this host."""
+    """A transport whose peers must have a certificate or be on this host."""
 
     def __init__(self, credentials: Credentials, *, plain_anywhere: bool = False) -> None:
-        """:param plain_anywhere: who does not speak TLS is served, and spoken to, all the same.
+        """:param plain_anywhere: also accept and contact peers that do not use TLS.
 
         :raises TransportError: the certificate is not that of a sheep.
         """
@@ -140,7 +140,7 @@ class SecureTransport(Transport):
         return not self._policy.sockets_only and (self._plain_anywhere or same_host(plain.remote, plain.local))
 
     def _served(self, plain: Channel) -> Channel:
-        """What a plain connection is to core."""
+        """The channel that core gets for a plain connection: itself if it is trusted, and else a stranger's."""
         if self._trusted(plain):
             self._handshakes.end(plain)
             return plain
@@ -158,7 +158,7 @@ def _refused(error: Exception) -> None:
 
 
 def same_host(remote: Address, local: Address) -> bool:
-    """Whether both ends of a TCP connection are here.
+    """Whether both ends of a TCP connection are on this host.
 
     A packet that comes from outside with an address of this host is dropped by its kernel.
     """
@@ -170,7 +170,7 @@ def same_host(remote: Address, local: Address) -> bool:
 
 
 class _FirstByte:
-    """The receiver of a new connection until its first byte, and then a way to the one that it is for."""
+    """Receives the first byte of a new connection, chooses the real receiver by it, and then forwards to that."""
 
     def __init__(self, choose: Callable[[int], Receiver], ended: Callable[[], None]) -> None:
         self._choose = choose
@@ -196,7 +196,7 @@ class _FirstByte:
 
     @property
     def finished(self) -> Callable[[], None]:
-        """There only if the receiver has it, as the contract wants it."""
+        """Exists only if the real receiver has it, as the contract requires."""
         finished: Callable[[], None] = getattr(self._receiver, "finished")  # noqa: B009  not in the protocol
         return finished
 
@@ -211,7 +211,7 @@ class _FirstByte:
 
 
 class StrangerChannel(Channel):
-    """A plain connection whose other side may do nothing."""
+    """A plain connection whose peer has no permissions."""
 
     def __init__(self, plain: Channel) -> None:
         self._plain = plain
