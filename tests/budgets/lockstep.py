@@ -18,6 +18,7 @@ from pathlib import Path
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.server import missing_service
+from sheepdog.toolkit.filestore.io import data_ranges
 
 PROBE = Path(__file__).with_name("probe.py")
 HANG_S = 120.0
@@ -40,7 +41,7 @@ class Node:
     """The test's end of one probe."""
 
     def __init__(self, sheep, control, stack):
-        self._pid, self._control = sheep.process.pid, control
+        self._pid, self._control, self._disks = sheep.process.pid, control, sheep.disks or (sheep.directory,)
         path = sheep.log_path.with_suffix(".strace")
         uncounted = ",".join(f"?{name}" for name in UNCOUNTED.split())
         command = ["strace", "-f", "-y", "-s0", "-e", f"trace=!{uncounted}", "-o", path, "-p", str(self._pid)]
@@ -54,6 +55,16 @@ class Node:
         self._control.send(command)
         assert self._control.poll(HANG_S), f"a node does not answer {command}"
         return self._control.recv()
+
+    def fill_page_cache(self):
+        """A read that misses the page cache takes another path, and the kernel may evict pages at any time."""
+        packs = [path for disk in self._disks for path in disk.rglob("*.pack")]
+        assert packs
+        for path in packs:
+            with path.open("rb") as pack, open(os.devnull, "wb") as nowhere:
+                os.posix_fadvise(pack.fileno(), 0, 0, os.POSIX_FADV_RANDOM)  # it would read holes ahead
+                for begin, end in data_ranges(pack.fileno(), 0, path.stat().st_size):
+                    os.sendfile(nowhere.fileno(), pack.fileno(), begin, end - begin)
 
     def collect(self):
         """Returns the counts since the last call, by measure and name."""
@@ -116,6 +127,8 @@ class Lockstep:
 
     def count(self, request):
         """Returns all that the nodes do for ``request()``, also after their reply."""
+        for node in self._nodes:
+            node.fill_page_cache()
         self._collect()
         request()
         return self._collect()
