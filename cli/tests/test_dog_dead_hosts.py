@@ -31,3 +31,14 @@ def test_dead_hosts_are_waited_for_together(words: str) -> None:
     assert sorted(tried) == ["10.0.0.4:7000", "10.0.0.5:7000", "[2001:db8::9]:7000"]
     assert outcome.stderr.startswith("failed to connect to 10.0.0.4:7000: Connection timed out\n")
     assert outcome.code != 0
+
+
+def test_health_ends_when_a_request_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The contacted sheep accepts the connection and never answers. Monitoring gets an exit code anyway."""
+    monkeypatch.setattr("sheepdog_cli.dog.cluster.health.STALL_S", 0.1)
+    ours, its = socket.socketpair()
+
+    with its:
+        outcome = run_dog(["cluster", "health"], connect=lambda _: ours)
+
+    assert outcome.code == 2 and "Failed to get node list" in outcome.stderr

@@ -81,6 +81,30 @@ def test_measurements() -> None:
     simulate(1, scenario, setup="classic")  # it measures three sheep before their format
 
 
+def test_health_while_reads_stall() -> None:
+    """One host is down, and a second one dies unnoticed. Health does not wait for the volumes that it cannot read."""
+
+    async def scenario(simulation: Simulation) -> None:
+        await simulation.start(4)
+        await simulation.format(copies=1, shift=20)
+        sheep = simulation.nodes[0].sheep
+        assert sheep is not None
+        await simulation.kill(3)
+        await simulation.until(lambda: len(sheep.state.members) == 3, "the first death to be seen")
+        for number in range(8):
+            await sheep.control.front_end_orders.create(f"disk{number}", MiB)
+        simulation.cluster.partition(simulation.nodes[0].node.id)
+        await simulation.kill(1)
+
+        with trio.fail_after(30):
+            state = await sheep.control.overview.look()
+
+        assert state.health != "healthy" and not state.census.counted
+        assert f"{simulation.nodes[1].address} does not answer" in [problem.text for problem in state.problems]
+
+    simulate(1, scenario)
+
+
 @pytest.mark.slow
 def test_load_and_freed_space_of_all() -> None:
     """Through any sheep one sees what clients do at the others, and how far the space of deleted volumes is free."""

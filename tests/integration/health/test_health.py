@@ -18,8 +18,10 @@ import pytest
 from scenes import MiB, write
 
 from sheepdog.client.management import Client
+from sheepdog.model.health import serving
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog_cli.dog import classic
+from sheepdog_cli.dog.cluster.ask_members import ask_members
 
 pytestmark = [pytest.mark.processes]
 
@@ -124,3 +126,28 @@ def test_disk_that_does_not_come_back(fresh_cluster: Callable[..., SheepCluster]
     cluster.dog("node", "md", "plug", str(bad), input=b"yes\n")
     cluster.wait_recovered()
     assert health(cluster)[0] == 0
+
+
+@pytest.mark.slow
+def test_quorum_is_lost_during_the_command(fresh_cluster, capsys, monkeypatch):
+    """A second host dies after the members have reported, so later requests wait. Health still ends, and says why."""
+    cluster = fresh_cluster(3, setup="init", driver="raft", redundancy="3")
+    cluster.format()
+    cluster.dog("vdi", "create", "disk", "4M")
+    cluster.kill(2)
+    wait_until(lambda: any("down" in one["text"] for one in health(cluster)[1]["problems"]), "the first death")
+
+    def ask_and_lose_the_quorum(session):
+        monkeypatch.setattr("sheepdog_cli.dog.cluster.health.ask_members", ask_members)
+        members = ask_members(session)
+        cluster.kill(1)
+        wait_until(lambda: not serving(ask_members(session)), "the loss of the quorum")
+        return members
+
+    monkeypatch.setattr("sheepdog_cli.dog.cluster.health.ask_members", ask_and_lose_the_quorum)
+    monkeypatch.setattr("sheepdog_cli.dog.cluster.health.STALL_S", 3.0)
+
+    code = classic.run(["dog", "cluster", "health", "-a", cluster.sheep[0].host, "-p", str(cluster.sheep[0].port)])
+
+    said = capsys.readouterr()
+    assert code == 2 and "no quorum" in said.out, said

@@ -8,6 +8,7 @@ from sheepdog.model.census import Census, ObjectCounts
 from sheepdog.model.plural import plural
 
 DETAILS = "'dog cluster census' lists the volumes"
+VOLUMES_STALL = Census(reason="the cluster does not answer requests for its volumes")
 
 
 def census_findings(census: Census, *, explained: bool) -> Iterator[tuple[int, str, str, str]]:

@@ -15,7 +15,7 @@ from sheepdog.client import admin
 from sheepdog.client.management import ObjectCounts, SheepTooOld
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.errors import RequestError, TransportError
-from sheepdog.model.census_health import counts_text
+from sheepdog.model.census_health import VOLUMES_STALL, counts_text
 from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, outline, serving, worth_counting
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.node import Node, VnodeMode
@@ -30,9 +30,11 @@ from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, as_text, ending
 from sheepdog_cli.dog.vdi.walk import absent, walk
+from sheepdog_cli.reach import with_timeout
 
 SPEED_S = 1.0  # between two looks at a recovery
 WATCH_S = 2.0
+STALL_S = 20.0  # for each answer of the contacted sheep; a census takes up to 12 s
 
 app = Typer()
 
@@ -42,6 +44,7 @@ def report(
     session: Session, watch: Watch = False, raw: Raw = False, verbose: Verbose = False, as_json: Json = False
 ) -> None:
     """Report problems and remedies; exit code 0 healthy, 1 degraded, 2 broken."""
+    session.connect = with_timeout(session.connect, STALL_S)
     session.load_nodes()
     shown: list[Problem] | None = None
     while True:
@@ -118,14 +121,26 @@ def _learn(session: Session) -> Facts:
         if worth_counting(members):
             with suppress(SheepTooOld):
                 facts.census = management.cluster(session).census("none")
-    except (TransportError, RequestError):
-        raise Quit(EXIT_SYSTEM) from None
+    except (TransportError, RequestError, Quit):
+        return _without_volumes(session)
     if any(member.health and member.health["recovery"]["active"] for member in members):
         time.sleep(max(0.0, SPEED_S - (time.monotonic() - started)))
         before = _copied(members)
         facts.members = ask_members(session)
         facts.speed = max(0.0, _copied(facts.members) - before) / (time.monotonic() - started)
     return facts
+
+
+def _without_volumes(session: Session) -> Facts:
+    """The members' new reports, after a request has failed or stalled. The quorum may have been lost meanwhile.
+
+    :raises Quit: the contacted sheep no longer answers at all.
+    """
+    session.load_nodes()
+    members = ask_members(session)
+    if not serving(members):
+        return Facts(members=ask_awaited(session, members))
+    return Facts(members=members, census=VOLUMES_STALL)
 
 
 def _serves(session: Session) -> bool:

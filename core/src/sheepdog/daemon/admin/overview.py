@@ -38,6 +38,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.census import Census
+from sheepdog.model.census_health import VOLUMES_STALL
 from sheepdog.model.health import (
     WORDS,
     AbsentVdi,
@@ -64,6 +65,8 @@ from sheepdog.wire.results import Result
 FRESH_S = 1.0  # an answer can be given again for so long
 VOLUMES_S_MIN = 10.0  # between two looks at all volumes
 REST = 10  # times as long as such a look took
+STALL_S = 10.0  # for one step of reading the volumes; without a quorum, a read waits until the quorum returns
+HEADER_S = 0.001  # more for each volume, when all headers are read in one step
 EPOCHS_MAX = 256  # that are searched for who is gone
 
 
@@ -154,17 +157,19 @@ class ClusterOverview(Overview):
     async def _look(self) -> ClusterState:
         state, epoch = self._state, self._state.epoch  # the answers may be older than a later epoch
         nodes = self._nodes()
-        members = await self._health.ask_all(nodes)
-        more = worth_asking(members)
-        others = await self._health.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
-        facts = Facts(members=with_awaited(members, others))
+        members, facts = await self._ask(nodes)
         if state.serving:
             facts.zones = len({node.zone for node in state.ring.storage})
             facts.needs = await zones_needed(state.vdis)
             facts.gone = await self._gone(nodes)
-            facts.unread = await self._unread() if facts.gone else ()
-            facts.speed = self._speed(members)
-            facts.census = await self._censuses.take(fresh=False) if worth_counting(members) else None
+            try:
+                facts.unread = await self._unread() if facts.gone else ()
+            except TimeoutError:
+                members, facts = await self._ask(nodes)  # the quorum may have been lost meanwhile
+                facts.census = VOLUMES_STALL if state.serving else None
+            else:
+                facts.speed = self._speed(members)
+                facts.census = await self._censuses.take(fresh=False) if worth_counting(members) else None
         problems = judge(facts)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
         awaited = [] if serving(facts.members) else down_nodes(facts.members)
@@ -190,6 +195,13 @@ class ClusterOverview(Overview):
             census=facts.census or Census(reason="a member does not answer, or this node does not serve"),
         )
 
+    async def _ask(self, nodes: Sequence[Node]) -> tuple[list[Member], Facts]:
+        """The reports of these nodes, and facts that also hold the reports of the nodes for which they wait."""
+        members = await self._health.ask_all(nodes)
+        more = worth_asking(members)
+        others = await self._health.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
+        return members, Facts(members=with_awaited(members, others))
+
     def _speed(self, members: Sequence[Member]) -> float:
         """Objects per second that were recovered since the last look; 0 if that is not known."""
         copied: int = sum(member.health["recovery"]["finished"] for member in members if member.health)
@@ -214,22 +226,28 @@ class ClusterOverview(Overview):
         return [(name, when) for name, when in left.items() if name not in here]
 
     async def _unread(self) -> Sequence[AbsentVdi]:
-        """Volumes whose inode nobody has at present."""
+        """The volumes whose inode no running node has.
+
+        :raises TimeoutError: a read has stalled.
+        """
         state, now = self._state, self._clock.monotonic()
         if self._readable.epoch == state.epoch and now < self._readable.until:
             return self._readable.unread
         vdis = state.vdis
         vids = [vid for vid in vdis.in_use if vid not in vdis.deleted and vid not in vdis.half_done]
-        told = await self._headers.read(vids)
+        with anyio.fail_after(STALL_S + HEADER_S * len(vids)):
+            told = await self._headers.read(vids)
         silent = []
         for vid in vids:
             if vid not in told:
                 try:
-                    await self._vdis.complete_header(vid)
+                    with anyio.fail_after(STALL_S):
+                        await self._vdis.complete_header(vid)
                 except SheepdogError as error:
                     if error.result in (Result.NO_OBJ, Result.EIO):
                         silent.append(vid)
-        unread = await self._absence.away(silent)
+        with anyio.fail_after(STALL_S + HEADER_S * len(silent)):
+            unread = await self._absence.away(silent)
         took = self._clock.monotonic() - now
         self._readable = Readable(state.epoch, now + took + max(VOLUMES_S_MIN, REST * took), unread)
         return unread
