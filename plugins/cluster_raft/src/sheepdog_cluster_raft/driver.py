@@ -408,7 +408,7 @@ class RaftSession(ServiceSession):
                 return answers[0][1]
             await anyio.sleep(RETRY_DELAY_S)
 
-    # -- heartbeats ---------------------------------------------------------------------------------------------------
+    # -- heartbeats -----------------------------------------------------------------------------------------------
 
     async def beat(self) -> None:
         """Sends a heartbeat and reports the members that have timed out, several times per timeout."""

@@ -174,7 +174,7 @@ class VotingLog(LibraryServer):
             self.transport.addNode(TCPNode(address))
         self._guests = guests
 
-    # -- the leader checks changes of voters --------------------------------------------------------------------------
+    # -- the leader checks changes of voters ----------------------------------------------------------------------
 
     def append_commands(self) -> None:
         """Appends the waiting commands. The library only checks changes while ``dynamicMembershipChange`` is set."""
