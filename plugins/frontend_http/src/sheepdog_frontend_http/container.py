@@ -463,7 +463,7 @@ class Container:
                 self._unsaved.clear()
             self.directory.reset()
             if not self._page.ours:
-                # larger than any number before, so that the index is built anew
+                # larger than any earlier generation, so that the index is rebuilt
                 self._page.generation, self._page.hidden, self._page.ours = self.now(), 1, True
                 await self._save_page(map_)
             self._turn = map_.turn

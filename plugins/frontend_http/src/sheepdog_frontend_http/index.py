@@ -1,8 +1,8 @@
 """The names of a container in order, with what listings show of each object.
 
-Containers keep their objects by hash, so the order is stored separately (``stored_index``). The sheep that moves the
-container's log past a multiple of ``CHECKPOINT_EVERY`` brings the stored index up to date. A listing reads the root,
-the onodes that the log names since, and the leaves of its range, however many objects there are.
+Containers store their objects by hash, so a separate index keeps the names sorted (``stored_index``). The sheep that
+moves the container's log past a multiple of ``CHECKPOINT_EVERY`` brings the stored index up to date. A listing reads
+the root, the onodes that the log names since, and the leaves of its range, however many objects there are.
 
 All onodes are read only when the log does not reach back to the stored index: after the original or a sheep of 1.1.0
 has written many objects.
