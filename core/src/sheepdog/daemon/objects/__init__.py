@@ -1,7 +1,7 @@
-"""The data path: reads and changes of objects, from a gateway through the primary to all nodes.
+"""The data path: reads and changes of objects, from a gateway through the primary to all replica nodes.
 
-A write goes ``gateway`` (admission, retries), ``changes`` (which kind it is), ``primary`` (order, by ``queues``),
-``fanout`` (one result), and at the other nodes ``replica``. A read goes ``gateway``, ``reads``. ``client_requests``,
-``peer_requests`` and ``batch_decoder`` bring requests from the wire, and ``data_path`` puts the parts together.
-What the package needs of recovery is declared in ``missing``.
+A write passes ``gateway`` (admission, retries), ``changes`` (the kind of change), ``primary`` and ``queues``
+(ordering), ``fanout`` (one result from all nodes), and ``replica`` on the other nodes. A read passes ``gateway`` and
+``reads``. ``client_requests``, ``peer_requests`` and ``batch_decoder`` take requests from the wire, and ``data_path``
+assembles the parts. ``missing`` declares what the package needs from recovery.
 """

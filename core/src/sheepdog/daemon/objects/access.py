@@ -18,7 +18,7 @@ from sheepdog.wire.results import error_for
 
 
 class ObjectAccess:
-    """``interfaces.Objects`` for one sheep. Raises the error of the result that a client would get."""
+    """Implements ``interfaces.Objects``. A failure raises the error for the result that a client would get."""
 
     def __init__(self, gateway: Gateway, batcher: Batcher) -> None:
         self._gateway = gateway
@@ -26,7 +26,7 @@ class ObjectAccess:
         self._fenced: set[NodeId] = set()
 
     def _client(self, host: str | None) -> Client | None:
-        """Stands for a client on that host. All share their fences, because the requests are this sheep's own."""
+        """A ``Client`` for that host. All share one set of fences, because the requests are this sheep's own."""
         if host is None:
             return None
         client = Client()
@@ -66,12 +66,12 @@ class ObjectAccess:
         raise SessionLost(f"the cluster-wide lock was lost during a change of oid={oid:016x}")
 
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
-        """``length`` bytes; what lies behind the stored size reads as zeros."""
+        """Returns ``length`` bytes. Bytes beyond the stored size read as zeros."""
         data: Buffer = await self._done(oid, lambda done: self._gateway.submit_read(oid, offset, length, done))
         return data
 
     async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
-        """Every current holder has the data. Inside an inode's map, references that are replaced are dropped."""
+        """Writes to all current replica nodes. A write to a block map drops the references that it replaces."""
         try:
             submit = partial(self._gateway.submit_write, oid, offset, data, checked=False, client=self._client(host))
             await self._change(oid, submit)
@@ -82,11 +82,11 @@ class ObjectAccess:
     async def create(
         self, oid: int, offset: int, data: Buffer, cow_oid: int = 0, copies: int = 0, policy: int = 0
     ) -> None:
-        """The object exists at full size with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
+        """Creates the object at full size, with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
         create = partial(self._gateway.submit_create, cow_oid=cow_oid, copies=copies, policy=policy, checked=False)
         await self._change(oid, partial(create, oid, offset, data))
 
     async def remove(self, oid: int, *, host: str | None = None) -> None:
-        """No holder has the object."""
+        """Removes the object from all its nodes."""
         remove = partial(self._gateway.submit_remove, oid, client=self._client(host))
         await self._change(oid, lambda done, wanted: remove(lambda result: done(result, None), wanted=wanted))

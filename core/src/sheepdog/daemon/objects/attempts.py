@@ -24,7 +24,7 @@ Done: TypeAlias = Callable[[int, Any], None]  # result code; the bytes of a read
 
 
 class Parked:
-    """Those of one sheep that wait for their next attempt."""
+    """The operations of one sheep that wait for their next attempt."""
 
     def __init__(self, state: SheepState, batcher: Batcher, clock: Clock) -> None:
         self.state = state
@@ -34,7 +34,7 @@ class Parked:
         state.observe(self._state_changed)
 
     def add(self, operation: Operation) -> None:
-        """The operation is started again under the next epoch, or when its delay is over."""
+        """Parks the operation until the next epoch, or until its delay is over."""
         assert not operation.finished, f"a request for oid={operation.oid:016x} is parked after its end"
         self._operations.append(operation)
         if operation.retries is None:
@@ -58,7 +58,7 @@ class Parked:
             self._batcher.defer(partial(self._retry, None))
 
     def tick(self, now: float) -> None:
-        """Starts what has waited long enough."""
+        """Restarts the operations whose delay is over."""
         if self._operations:
             self._retry(now)
 
@@ -68,7 +68,7 @@ class Parked:
         parked, self._operations = self._operations, []
         for operation in parked:
             if not operation.wanted():
-                # Its client has gone, and may have sent it again through another sheep with newer writes after it.
+                # Its client has disconnected, and may have resent it through another sheep, followed by newer writes.
                 operation.finish(Result.NETWORK_ERROR, None)
             elif (now is None or operation.due <= now) and operation.is_there():
                 if now is None and operation.retries is not None:
@@ -78,7 +78,7 @@ class Parked:
                 self._operations.append(operation)
 
     def fail(self, result: int) -> None:
-        """Nothing that waits will be tried again."""
+        """Ends all parked operations with this result."""
         parked, self._operations = self._operations, []
         for operation in parked:
             operation.finish(result, None)
@@ -95,19 +95,19 @@ class Operation:
     finished = False
 
     def start(self) -> None:
-        """One attempt."""
+        """Starts one attempt."""
         raise AssertionError("an operation says how it starts")
 
     def wanted(self) -> bool:
-        """Another attempt is still right."""
+        """Whether the operation should still be retried."""
         return True
 
     def is_there(self) -> bool:
-        """The client has certainly not gone unnoticed."""
+        """Whether the client is certainly still connected."""
         return True
 
     def finish(self, result: int, data: Any) -> None:  # Any: the bytes of a read, else None
-        """The request ends. An exception in its callback does not reach the other requests of the batch."""
+        """Ends the request. An exception in its callback does not reach the other requests of the batch."""
         assert not self.finished, f"a request for oid={self.oid:016x} finishes twice"
         self.finished = True
         try:
@@ -116,7 +116,7 @@ class Operation:
             logger.exception("the callback of a request for oid=%016x failed", self.oid)
 
     def ended(self, epoch: int, result: int, data: Any) -> None:  # Any: as in finish
-        """An attempt that began under ``epoch`` is over."""
+        """Finishes, retries or parks the operation after an attempt that began in ``epoch``."""
         if not result:
             self.finish(0, data)
             return

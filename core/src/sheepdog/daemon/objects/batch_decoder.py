@@ -1,9 +1,8 @@
 """Decodes runs of small reads, writes and creations straight from a receive buffer.
 
-A ``Request`` object and its way through the dispatcher cost about as much as a small cached read itself. So the
-frequent requests are taken from the received bytes, and go to the same methods that ``client_requests`` and
-``peer_requests`` call. No result is decided here. At the first request that is unusual or incomplete this decoder
-stops, and the general one goes on.
+Building and dispatching a ``Request`` costs about as much as a small cached read itself. This fast path therefore
+parses the frequent requests in place, and calls the same methods as ``client_requests`` and ``peer_requests``. It
+decides no result itself. It stops at the first unusual or incomplete request, where the general decoder continues.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ _FORWARDED_COPY = _FORWARDED_CREATE | head_of(0, 0, Flag.COW)
 
 
 class BatchDecoder:
-    """Of one sheep. Each method takes requests from the front of ``view[start:end]``, and returns where it stopped."""
+    """Each method takes requests from the front of ``view[start:end]``, and returns where it stopped."""
 
     def __init__(self, dispatcher: Dispatcher, gateway: Gateway, replica: Replica | None, stats: Stats) -> None:
         self._state = gateway.state
@@ -70,7 +69,7 @@ class BatchDecoder:
 
     def decode(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
         """See ``wire.codec.First``. A tracer needs ``Request`` objects, so nothing is taken while there is one."""
-        # One check serves for all: they were sent before it, so no newer write can have ended elsewhere.
+        # One check covers all requests: they were sent before it, so no newer write can have ended elsewhere.
         if self._dispatcher.tracer is None and self._state.serving:
             while end - start >= HEADER_BYTES and (take := self._by_opcode.get(view[start + OPCODE_AT])):
                 before, start = start, take(connection, view, start, end)
@@ -79,7 +78,7 @@ class BatchDecoder:
         return start
 
     def _reads(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
-        """What the page cache has of our replicas and shards is read right into the response."""
+        """Serves reads. Local replicas and shards in the page cache are read straight into the response."""
         gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
         of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
         may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
@@ -118,7 +117,7 @@ class BatchDecoder:
                         ended(0, None)
                     total += length
                     start += HEADER_BYTES
-                    if start - first == BATCH_MAX * HEADER_BYTES:  # the client is at work while the others are read
+                    if start - first == BATCH_MAX * HEADER_BYTES:  # the client can work while the rest is read
                         connection.send(responses)
                         connection.flush()
                         responses = []
@@ -180,7 +179,7 @@ class BatchDecoder:
         connection.ended(opcode, id_, length, result, None if result else data)
 
     def _peer_writes(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
-        """Writes of plain replicated objects: from their primary, or from a gateway to us as their primary."""
+        """Takes writes to plain replicated objects, from their primary or from a gateway to this primary."""
         opcode, epoch, plain = view[start + OPCODE_AT], self._state.epoch, self._gateway.placer.plain()
         wanted, first = _PEER_WRITE if opcode == WRITE_PEER else _FORWARDED_WRITE, start
         if cached := bool(view[start + FLAGS_AT] & Flag.CACHE):  # a batch is cached as a whole, or not at all
@@ -265,4 +264,4 @@ class BatchDecoder:
 
 
 def _nothing(_: object, __: object) -> None:
-    """The response is made by the caller."""
+    """Does nothing, because the caller builds the response."""

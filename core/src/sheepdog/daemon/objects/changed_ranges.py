@@ -4,7 +4,7 @@ In a thin cluster the generations of an object lie on the same nodes and share t
 the primary, and every other node whose shard a read would use, which blocks of its two shards are not shared. A range
 of the object is unchanged if a read of it touches none of these blocks. That holds for every redundancy scheme.
 
-An answer may always name too much, and never too little. So in any doubt it names the whole object.
+An answer may include unchanged ranges, but must never omit a changed one. In doubt, it is the whole object.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ChangedRanges:
         dispatcher.path(CHANGED_RANGES, self._serve)
 
     async def find(self, oid: int, base: int) -> Ranges:
-        """What CHANGED_RANGES answers a client, for callers inside this sheep."""
+        """The answer to CHANGED_RANGES, for callers inside this sheep."""
         placement = self._placer.placement(oid)
         count_max = ranges_wanted(placement.object_bytes)
 
@@ -187,7 +187,7 @@ def object_ranges(placement: Placement, changed: Mapping[int, Ranges]) -> Ranges
     found: list[tuple[int, int]] = []
 
     def changed_bytes(part: ShardRange) -> int:
-        """In the last changed range that overlaps the part."""
+        """The number of the part's bytes that lie in the last changed range that overlaps it."""
         ranges, end = changed.get(part.index), part.offset_bytes + part.length_bytes
         if ranges is None:
             return part.length_bytes

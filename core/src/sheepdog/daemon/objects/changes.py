@@ -1,4 +1,4 @@
-"""What a change means at the object's primary: picks plain write, map write, create, copy-on-write or striped write."""
+"""Picks how the primary makes a change: as a plain write, map write, creation, copy or erasure-coded write."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Changes:
         discards: Discards,
         copying: Copying,
     ) -> None:
-        """:param read: of any object, wherever it is."""
+        """:param read: reads any object, on whichever node it is."""
         self._primary = primary
         self._read = read
         self.references = references
@@ -43,7 +43,7 @@ class Changes:
         self._copying = copying
 
     def apply(self, batch: Sequence[OrderedChange]) -> None:
-        """Each change is made at all nodes of its object, in this order. Consecutive plain writes stay a batch."""
+        """Makes each change on all nodes of its object, in this order. Consecutive plain writes stay one batch."""
         writes: list[OrderedChange] = []
         for change in batch:
             oid, offset, data, placement = change.oid, change.offset, change.data, change.placement
@@ -83,7 +83,7 @@ class Changes:
     def _copy_then_write(
         self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, finish: Done
     ) -> None:
-        """Each node makes its shard by itself (``copying``)."""
+        """Has each node copy its own shard (``copying``), and then writes the data."""
         write_now = self._primary.write_now if placement.identical else self._striped.write_now
         carried = self._copying.carries(data, placement)
 
@@ -100,7 +100,7 @@ class Changes:
     def _read_then_create(
         self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, finish: Done
     ) -> None:
-        """The whole object comes here, from a node that has it intact, and goes to all its nodes."""
+        """Reads the whole source from a node that has it intact, and sends the new object to all its nodes."""
         create_now = self._primary.create_now if placement.identical else self._striped.create_now
 
         def read(result: int, found: Any) -> None:  # Any: the bytes on success

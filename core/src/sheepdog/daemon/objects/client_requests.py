@@ -1,4 +1,4 @@
-"""The object requests of the classic protocol, on their way from a client's connection to the gateway."""
+"""Passes the object requests of the classic protocol from a client's connection to the gateway."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class ClientRequests:
         )  # fmt: skip
 
     def _data(self, request: Request) -> Buffer:
-        """What the client sent, except that no client changes the anchor in an inode."""
+        """The request's body, corrected so that a client cannot change the anchor in an inode."""
         if not (request.oid & INODE_BIT and self._state.thin):
             return request.body
         return with_record(request.body, request.offset, self._state.anchor_record(vid_of(request.oid)))
@@ -169,7 +169,7 @@ class ClientRequests:
         if self._refused(request, answer):
             return
         if request.oid in NO_OIDS:
-            answer(Result.INVALID_PARMS, None)  # no start of a sheep would find a file of that name again
+            answer(Result.INVALID_PARMS, None)  # a restarted sheep would not find a file of that name
             return
         cow_oid = request.cow_oid if request.flags & Flag.COW else 0
         create = partial(self._submit_create, connection, request)

@@ -1,22 +1,22 @@
-"""Copy-on-write: an object begins as that of a snapshot, and is then written to.
+"""Copy-on-write: a new object starts as a copy of a snapshot's object, and is then written to.
 
-Each holder makes its own shard, out of what it has itself or in pieces from another sheep. So nobody has the object in
-memory, however large it is, and where the file system can share blocks nothing is copied at all. In a thin cluster, the
-request for a replica carries a small write along. Other writes follow as usual when all copies are made. Nobody reads
-the new object until its map names it, so a copy without the write does no harm when all of this stops in the middle.
+Each replica node builds its own shard, from a local one or in pieces from another sheep. No node therefore has the
+whole object in memory, and nothing is copied where the file system can share blocks. In a thin cluster, the request to
+copy a replica also carries a small write. Other writes follow when all copies exist. No client reads the new object
+until the map names it, so an interruption between the copy and the write does no harm.
 
-All shards must come to the same content. The objects of a snapshot do not change, but a write that died half-way before
-the snapshot was made may have reached some of their shards only. Therefore:
+All shards must end up with the same content. A snapshot's objects do not change, but a write that was interrupted
+before the snapshot may have reached only some of their shards. Therefore:
 
-* **Copies** are made of *one* copy. If the new object's primary has one with all checksums, it sends a summary of them:
-  who has a copy with the same summary takes that, all others read the primary's. Without a summary everybody reads the
-  copy of the source's own primary, by which the others are settled.
-* **Strips** have one source each. Before, the source's primary is asked for some of it, as for bytes that must be
-  computed: then a change that died half-way is taken back, or stays, as a whole.
+* **Replicas** are copied from *one* version. If the new object's primary has a replica of the source with all
+  checksums, it sends a summary of them. A node whose replica has the same summary copies that, and the others read the
+  primary's. Without a summary, all nodes read from the source's own primary, whose replica wins a resync.
+* **Erasure-coded shards** have one source each. The source's primary is first asked to compute one byte, which makes it
+  roll back or keep an interrupted change as a whole.
 
 In a thin cluster an object is placed like its predecessor (``model.anchors``), so every node shares the blocks that it
-has. So is a clone's overlay (``model.overlays``). Any other copy is placed independently: with as many zones as copies
-every node has the source as well, and of three copies on ten nodes 30 % do.
+has. The same holds for a clone's overlay (``model.overlays``). Any other copy is placed independently. With as many
+zones as replicas, every node also has the source; with three replicas on ten nodes, 30 % do.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ Answer: TypeAlias = Callable[[int, Any], None]  # Any: the bytes of a read
 
 
 class Copying:
-    """Of one sheep, as the primary of new objects and as a holder."""
+    """Copies objects on one sheep, as the primary of the new object and as a replica node."""
 
     def __init__(
         self,
@@ -65,13 +65,13 @@ class Copying:
         self._primary = primary
         self._striped = striped
         self._peers = peers
-        self._unable: set[NodeId] = set()  # sheep of a release that does not know how, while the ring stands
+        self._unable: set[NodeId] = set()  # sheep of a release without COPY_SHARD; cleared with each ring
         self._ring = state.ring
 
     # ---- as the primary
 
     def possible(self, source: int, placement: Placement) -> bool:
-        """Whether all holders can make their shards of those of ``source``, which will not change meanwhile."""
+        """Whether each node can copy its shard from that of ``source``, and the source is read-only."""
         if self._ring is not self._state.ring:
             self._ring, self._unable = self._state.ring, set()
         if not is_data(source) or self._placer.writable(source) or not self._unable.isdisjoint(placement.others):
@@ -92,9 +92,9 @@ class Copying:
     def create_now(
         self, oid: int, source: int, placement: Placement, done: Done, offset: int = 0, data: Buffer = b""
     ) -> None:
-        """The object exists at every holder with the bytes of ``source``. For a caller alone in the object's lane.
+        """Creates the object on all its nodes with the bytes of ``source``, as part of an exclusive change.
 
-        EIO: there is no whole source, or it cannot be had in this way.
+        EIO means that the source is incomplete, or cannot be copied in this way.
 
         :param data: a write that the copy ``carries``.
         """
@@ -112,7 +112,7 @@ class Copying:
         )
 
     def _settle_strips(self, source: int, done: Done) -> None:
-        """All strips of the source are there and fit together."""
+        """Makes sure that all shards of the source exist and are of one version."""
         recovery = self._primary.recovery
 
         def mended(result: int) -> None:
@@ -153,10 +153,10 @@ class Copying:
             response = Response(Result.EIO)
         fan.answered(response)
 
-    # ---- as a holder
+    # ---- as a replica node
 
     def serve(self, connection: ClientConnection, copy: ShardCopy, answer: Answer) -> None:
-        """The primary asks for a copy."""
+        """Serves the primary's request for a copy."""
         self._primary.unsettled.applied(connection.applied, copy.sequence, copy.oid, copy.low_water)
         placement = self._placer.placement(copy.oid, copy.copies, copy.policy)
         if placement.index != copy.index or placement.primary is None:
@@ -179,10 +179,10 @@ class Copying:
         wanted: Callable[[], bool],
         done: Answer,
     ) -> None:
-        """Our shard of ``oid`` is a copy of that of ``source``.
+        """Creates the local shard of ``oid`` as a copy of that of ``source``.
 
         :param write: as in ``ShardCopy``.
-        :param wanted: whether whoever asked still waits; later changes of the object may have come another way since.
+        :param wanted: whether the requester still waits. If not, later changes may have reached the object another way.
         """
         shards = self._primary.shards
         offset, data = ShardCopy.unpack_write(write)
@@ -217,7 +217,7 @@ class Copying:
         shards.occupy(key, copy.start, done)
 
     def _read(self, node: NodeId, key: ShardKey, placement: Placement, offset: int, length: int, done: Answer) -> None:
-        """A piece of the source, from where it is taken from."""
+        """Reads a piece of the source from the given node."""
         if node == self._state.me.id:
             self._read_own(key, offset, length, done)
             return
@@ -243,7 +243,7 @@ class Copying:
 
 
 class _Copy:
-    """One shard that is being made, in its lane."""
+    """The copy of one shard, which runs in that shard's queue in ``Shards``."""
 
     def __init__(
         self,
@@ -261,7 +261,7 @@ class _Copy:
         shares: bool,
     ) -> None:
         """
-        :param summary: that a shard of ours must have to be taken; 0: ``ours`` says whether it is the one that counts.
+        :param summary: the local source is used only if it has this summary. With 0, ``ours`` decides.
         :param write: an offset, and data that is written there after the copy.
         :param shares: a copy of our shard shares its blocks, which is quick.
         """
@@ -277,7 +277,7 @@ class _Copy:
         self._write = write
         self._shares = shares
         self._incoming: Incoming | None = None
-        self._asked = 0  # up to here
+        self._asked = 0  # the offset of the next piece to request
         self._under_way = 0
         self._result = 0
         self._finish: Answer
@@ -292,7 +292,7 @@ class _Copy:
             self._shards.submit(partial(self._take, durable=self._shards.durable), self._taken)
 
     def _take(self, *, durable: bool) -> bool:
-        """On a worker thread: the shard is made of ours, if that is right."""
+        """Copies the local source on a worker thread. Returns False if it is missing, corrupt or another version."""
         store = self._shards.store
         try:
             if self._summary and not self._ours and store.summary(self._source) != self._summary:
@@ -309,9 +309,9 @@ class _Copy:
         return True
 
     def _keep(self, store: ObjectStore, incoming: Incoming, durable: bool) -> None:
-        """On a worker thread: what came is the shard.
+        """Turns the received data into the shard, on a worker thread.
 
-        :raises RequestError: EIO, it is not what the summary says: the source was settled or repaired meanwhile.
+        :raises RequestError: EIO if it does not match the summary: the source was resynced or repaired meanwhile.
         """
         if durable:
             self._shards.before_flush()
@@ -336,7 +336,7 @@ class _Copy:
             self._next()
 
     def _next(self) -> None:
-        """One more piece is asked for, or all have come."""
+        """Requests one more piece, or ends the copy when no piece is in flight."""
         if not self._result and not self._wanted():
             self._result = Result.OLD_NODE_VER
         if not self._result and self._asked < self._size_bytes:
@@ -346,14 +346,14 @@ class _Copy:
             self._under_way += 1
             self._read(offset, length, partial(self._arrived, offset))
         elif not self._under_way:
-            self._under_way = -1  # nobody else ends it
+            self._under_way = -1  # so that the copy ends only once
             self._end()
 
     def _arrived(self, offset: int, result: int, data: Buffer) -> None:
         incoming = self._incoming
         assert incoming is not None, "a piece of nothing"
         if result:
-            # The shard that counts is missing or corrupt: the primary finds another way.
+            # The source shard is missing or corrupt. The primary falls back to reading the whole object.
             self._written(Result.EIO if result == Result.NO_OBJ else result, None)
         else:
             self._shards.submit(lambda: incoming.write(data, offset_bytes=offset), self._written)

@@ -1,4 +1,4 @@
-"""The parts of the data path of one sheep, put together."""
+"""Assembles the data path of one sheep."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ class DataPath:
         logs: Callable[[], Iterable[AppliedLog]],
     ) -> None:
         """
-        :param start: of this process: a count that has grown since its last one.
-        :param logs: of all connections, the changes that were applied and are not known to be complete.
+        :param start: a number that grows with each start of this sheep.
+        :param logs: returns each connection's log of changes that were applied and may not be complete.
         """
         state, batcher = dispatcher.state, peers.batcher
         self._batcher = batcher
@@ -87,7 +87,7 @@ class DataPath:
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
 
     def tick(self, now: float) -> None:
-        """Retries and deadlines; called several times a second while ``busy``."""
+        """Runs retries and checks deadlines. It is called several times a second while ``busy``."""
         self.gateway.parked.tick(now)
         self.primary.tick()
         self.leases.tick()
@@ -104,7 +104,7 @@ class DataPath:
 
     @property
     def busy(self) -> bool:
-        """Something is to be tried again soon."""
+        """Whether something needs a tick soon."""
         retries = self.gateway.parked or self.leases.unreached or self.primary.former.behind
         flushes = self.gateway.flushes.busy or (self._cache is not None and self._cache.busy)
         return bool(retries) or flushes or self.fences.busy or self.settler.busy

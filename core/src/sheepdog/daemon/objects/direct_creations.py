@@ -5,7 +5,7 @@ not needed, for two reasons:
 
 * The gateway has the volume's map lease, and the map does not name the object until the creation has succeeded. No
   other client reads, writes or frees it meanwhile.
-* A node accepts the request only if it has no such replica, and nothing is going on with the object there
+* A node accepts the request only if it has no such replica, and the object is idle there
   (``Primary.is_quiet``). So a direct creation never replaces anything, however late it arrives.
 
 After any failure the gateway repeats the creation through the primary, which replaces what the first attempt has left.
@@ -31,7 +31,7 @@ PAUSE_S = 5.0  # after a failure, because each one costs a resync
 
 
 class DirectCreations:
-    """Of one gateway."""
+    """The direct creations of one gateway."""
 
     def __init__(self, state: SheepState, primary: Primary, peers: PeerPool, clock: Clock) -> None:
         self._state = state
@@ -41,7 +41,7 @@ class DirectCreations:
         self._paused_until: float | None = None
 
     def claim(self, change: OrderedChange, placement: Placement) -> bool:
-        """Whether the creation goes this way. If so, it has entered its object's queue, and ``create`` follows."""
+        """Whether the creation can be direct. If so, it has entered its object's queue, and ``create`` must follow."""
         if self._paused_until is not None:
             if self._clock.monotonic() < self._paused_until:
                 return False

@@ -1,15 +1,15 @@
-"""Parts of objects that nobody needs any more, at the object's primary.
+"""Discards at the object's primary.
 
-A discarded range becomes zeros at every holder, which give its space back. When nothing but zeros is left in an object
-of a volume, the volume gets a hole in its place: the map entry is cleared, and the object goes. So discards free an
-object once together they cover it, in whatever order, through whatever connections, and whoever was restarted between
-them: what is stored tells.
+A discarded range becomes zeros on every replica node, which frees its space. When an object has only zeros left, the
+primary clears its map entry and removes it, so that the volume has a hole there. This depends only on what is stored.
+Discards that together cover an object therefore free it, in any order, over any connections and across restarts.
 
-Nothing may be written to the object between the look at it and its removal, or the write would be lost. So all of this
-happens alone in the object's lane, and a write that waited there finds no object: its gateway reads the map again and
-makes a new one. Clearing the map entry makes the primary of the inode ask for the removal of the object, here, and wait
-for it. It must not wait for the lane that waits for it: while a discard is clearing the entry, a removal is noted and
-answered at once, and made by the discard. The object holds only zeros then, so no read can tell the difference.
+A write between the check for zeros and the removal would be lost, so all these steps are one exclusive change. A write
+that waited behind it finds no object, and its gateway reloads the map and creates a new one.
+
+Clearing the map entry makes the inode's primary request the object's removal from this node, and wait for it. Queueing
+that removal behind the discard would deadlock. It is therefore recorded and acknowledged at once, and the discard
+carries it out. The object has only zeros by then, so no read can tell the difference.
 
 The entry is cleared only in the epoch in which the object was found empty. In a later one the object may have another
 primary, and new data.
@@ -32,11 +32,11 @@ from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, STORE_POLICY_OFFS
 from sheepdog.model.overlays import owner_of
 from sheepdog.wire.results import Result
 
-PART_BYTES = 4 << 20  # of strips written or read at once
+PART_BYTES = 4 << 20  # of an erasure-coded object that are read at once
 
 
 class Inodes(Protocol):
-    """Inodes, wherever they are; the gateway."""
+    """Access to inodes on any node. The gateway implements it."""
 
     def submit_read(self, oid: int, offset: int, length: int, done: Callable[[int, Any], None]) -> None:
         """``done(SUCCESS, bytes)``."""
@@ -44,7 +44,7 @@ class Inodes(Protocol):
     def submit_write(
         self, oid: int, offset: int, data: Buffer, done: Callable[[int, Any], None], *, wanted: Callable[[], bool]
     ) -> None:
-        """Bytes are replaced at every holder, references dropped. An attempt is repeated only while ``wanted()``."""
+        """Writes to all replicas, and drops replaced references. An attempt is repeated only while ``wanted()``."""
 
 
 class Discards:
@@ -58,7 +58,7 @@ class Discards:
         """Empty objects whose map entries are being cleared -> whether their removal was asked for meanwhile."""
 
     def discard(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
-        """The range reads as zeros. NO_OBJ: there is no such object, perhaps because nothing was left in it."""
+        """Turns the range into zeros. NO_OBJ means that the object does not exist, perhaps because it became empty."""
         if length <= 0 or offset + length > placement.object_bytes:
             done(Result.INVALID_PARMS)
             return
@@ -69,7 +69,7 @@ class Discards:
         self.primary.queues.enter(oid, start, done)
 
     def remove(self, oid: int, placement: Placement, done: Done) -> None:
-        """The object is gone at every holder, or will be before anything that comes later is done to it."""
+        """Removes the object from all its nodes, now or before any later change of it."""
         if oid in self.clearing:
             self.clearing[oid] = True
             done(0)
@@ -78,7 +78,7 @@ class Discards:
 
 
 class _Discard:
-    """One discard, alone in the object's lane."""
+    """One discard, which is an exclusive change of its object."""
 
     __slots__ = ("_discards", "_finish", "_inode", "_oid", "_placement", "_settled")
 
@@ -97,7 +97,7 @@ class _Discard:
             return
 
         def answered(result: int) -> None:
-            if result == Result.INVALID_PARMS:  # a holder of an older release does not know discards
+            if result == Result.INVALID_PARMS:  # a node of an older release does not know discards
                 primary.write_now(self._oid, offset, bytes(length), placement, self._discarded)
             else:
                 self._discarded(result)
@@ -122,7 +122,7 @@ class _Discard:
             self._end(0)
         elif self._oid in primary.unsettled.oids and mender is not None and not self._settled:
             self._settled = True
-            # Another holder may have what was written last, before somebody died.
+            # After an interrupted write, another replica may have newer data.
             mender.settle(self._oid, lambda outcome: self._end(0) if outcome else self._look())
         elif self._placement.identical:
             self._make_hole()
@@ -144,7 +144,7 @@ class _Discard:
         self._discards.striped.read_alone(self._oid, offset, length, self._placement, read)
 
     def _make_hole(self) -> None:
-        """Nothing is left in the object. Only flat maps say so: a hypervolume's tree is its gateway's to change."""
+        """Clears the map entry of the empty object, in a flat map. Only a gateway changes a hypervolume's tree."""
         inodes = self._discards.inodes
         at = map_offset(index_of(self._oid))
         self._discards.clearing[self._oid] = False
@@ -167,7 +167,7 @@ class _Discard:
             elif owner == owner_of(self._oid):
                 inodes.submit_write(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared, wanted=current)
             else:
-                self._end(Result.NO_OBJ)  # whoever asked goes by a map that is out of date
+                self._end(Result.NO_OBJ)  # the client's map is out of date
 
         def cleared(result: int, _: object) -> None:
             if result in RETRYABLE:
@@ -178,7 +178,7 @@ class _Discard:
                 self._end(Result.NO_OBJ)
 
         def read_again(result: int, data: Any) -> None:  # Any: as above
-            # A failed write may stand. After a success the gateway would go on writing to an object that no map names.
+            # The failed write may have been applied. A success would let the gateway write to an unmapped object.
             named = not result and int.from_bytes(data, "little") == owner_of(self._oid)
             self._end(0 if named else Result.NO_OBJ)
 

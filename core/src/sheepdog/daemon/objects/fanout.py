@@ -1,4 +1,4 @@
-"""One change on its way to all nodes of an object, and the rule that makes one result of theirs."""
+"""Collects the results of one change from all nodes of its object, and combines them into one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class FanOut:
 
     The change succeeds if all nodes have made it, and ends with NO_OBJ if all of them lack the object. Any other
     outcome marks the object as possibly divergent: a node that did not respond, or responded from a newer epoch, may
-    have made the change all the same. If no retry follows, the other nodes mark the object too before ``done``.
+    have made the change anyway. If no retry follows, the other nodes mark the object too before ``done``.
     """
 
     __slots__ = ("_done", "_epoch", "_found", "_left", "_oid", "_queues", "_result", "_state", "_unsettled", "sequence")
@@ -32,7 +32,7 @@ class FanOut:
         queues: ObjectQueues | None = None,
     ) -> None:
         """
-        :param count: of the results that will come.
+        :param count: the number of results to wait for.
         :param queues: the change has joined its object's queue there, and leaves it before ``done``.
         """
         self._state = state
@@ -47,7 +47,7 @@ class FanOut:
         self.sequence = unsettled.begin(oid)
 
     def answered(self, response: Response) -> None:
-        """Another sheep has responded."""
+        """Records the response of another sheep."""
         if response.result:
             self._result = worse(self._result, response.result)
         else:
@@ -62,7 +62,7 @@ class FanOut:
         self._end(result, not result or result == Result.NO_OBJ)
 
     def stored(self, result: int, _: object = None) -> None:
-        """The local store has made the change, or has failed."""
+        """Records the result of the local store."""
         if result == Result.NO_SPACE:
             self._unsettled.refused.add(self._oid)
         self.answered(Response(as_of(self._epoch, self._state.epoch, result)))
@@ -76,7 +76,7 @@ class FanOut:
             self.stored(0)
 
     def unsent(self, result: int, *, unchanged: bool = True) -> None:
-        """Instead of all results: no other node has heard of the change.
+        """Ends a change that was never sent to another node.
 
         :param unchanged: the local replica is certainly as it was.
         """

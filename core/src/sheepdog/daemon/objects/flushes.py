@@ -58,7 +58,7 @@ _Writes: TypeAlias = dict[tuple[int, View], tuple[NodeId, ...]]  # (oid, view of
 
 
 class Flushes:
-    """Of one gateway."""
+    """The flush rounds of one gateway."""
 
     def __init__(self, parked: Parked, placer: Placer, peers: PeerPool, primary: Primary) -> None:
         self._state = parked.state
@@ -98,7 +98,7 @@ class Flushes:
         return view if view is not None and view.complete else None
 
     def cached(self, oid: int, view: View, nodes: tuple[NodeId, ...]) -> None:
-        """A write that these nodes may have cached is about to be acknowledged."""
+        """Records a write that these nodes may have cached. It is called before the write is acknowledged."""
         self._written[oid, view] = nodes
         self._unconfirmed.add(vid_of(oid))
 
@@ -124,7 +124,7 @@ class Flushes:
 
     @property
     def busy(self) -> bool:
-        """A round is due soon."""
+        """Whether a round is due soon."""
         return (bool(self._written) or self._view_wanted) and self._state.status is OK
 
     def tick(self, now: float) -> None:
@@ -220,7 +220,10 @@ class Flushes:
             self._start_round()
 
     def _take_losses(self, waiting: _Waiting) -> set[bytes | None]:
-        """The volumes that have unconfirmed writes. These writes are forgotten if a client is there to hear of them."""
+        """The volumes that have unconfirmed writes.
+
+        Forgets those writes whose loss a connected client will learn of.
+        """
         vids = self._lost | {vid_of(oid) for oid, _ in self._unreachable}
         heard = {name for name, client, _ in waiting if name and (client is None or (client.open and client.patient))}
         reported = {vid for vid in vids if self._name(vid) in heard}

@@ -25,7 +25,7 @@ UNKNOWN = Ring(())  # stands for rings of which nothing is known here
 
 
 class FormerReplicas:
-    """Of the objects whose primary is this sheep."""
+    """Tracks the former replica nodes of the objects whose primary is this sheep."""
 
     def __init__(self, state: SheepState, peers: PeerPool, unsettled: Unsettled, *, stores: bool) -> None:
         """:param stores: this sheep has a store; otherwise it is never a primary."""
@@ -42,10 +42,10 @@ class FormerReplicas:
             state.observe(self._changed)
 
     def _changed(self) -> None:
-        """Recovery may hear from these sheep anyway (``met``). They are asked when a change waits, or with a tick."""
+        """Finds the nodes that may be behind. Unless recovery reports them (``met``), a change or a tick asks them."""
         state = self._state
         if state.status is not OK:
-            self._ring = UNKNOWN  # others may have epochs now that we hear nothing of
+            self._ring = UNKNOWN  # the others may go through epochs that this sheep misses
             return
         ring, self._ring = self._ring, state.ring
         if ring is self._ring:
@@ -76,7 +76,7 @@ class FormerReplicas:
         return dict.fromkeys(node.id for node in self._ring.with_disks if node.id in relieved and node.id != me)
 
     def may_serve(self, oid: int, placement: Placement) -> bool:
-        """A former replica node may still answer reads of the object."""
+        """Whether a former replica node may still answer reads of the object."""
         behind = [node for node in self.behind if node not in placement.holders]
         if not behind:
             return False  # a present replica node responds to the change only when it has reached this epoch
@@ -102,7 +102,7 @@ class FormerReplicas:
             self.met(node, response.epoch)
 
     def met(self, node: NodeId, epoch: int) -> None:
-        """``node`` has responded under ``epoch``."""
+        """Records that ``node`` has responded in ``epoch``."""
         if self.behind and (epoch - self._state.epoch) & 0xFFFFFFFF < 0x80000000:
             self.behind.pop(node, None)
             if not self.behind:

@@ -2,8 +2,8 @@
 
 A read goes to the best replica (``reads``). Changes collect into a batch until the end of the pass, or until the batch
 is full. Then each one is admitted and goes to the sheep that orders its object: this one if it is the primary or has
-the write lease, otherwise the primary. Some new objects need no order (``direct_creations``). An attempt that fails is
-repeated as ``attempts`` says. Nothing here makes a task.
+the write lease, otherwise the primary. Some new objects need no order (``direct_creations``). ``attempts`` retries what
+fails. This module starts no tasks.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Gateway:
     def submit_read(
         self, oid: int, offset: int, length: int, done: Done, *, copies: int = 0, to_send: bool = False
     ) -> None:
-        """``done(SUCCESS, bytes)`` with exactly ``length`` bytes; what was never stored reads as zeros.
+        """Calls ``done(SUCCESS, bytes)`` with exactly ``length`` bytes. Bytes that were never stored read as zeros.
 
         :param to_send: as in ``Shards.read``.
         """
@@ -101,7 +101,7 @@ class Gateway:
         Read(self, oid, offset, length, done, 0, whole=True).start()
 
     def reads_here(self, oid: int, placement: Placement) -> bool:
-        """Our replica is as good as the primary's: as far as this sheep can know, no change of it is under way."""
+        """Whether the local replica may be read: this sheep is the primary, or knows of no unfinished change."""
         return (
             placement.local
             and self.shards is not None
@@ -124,13 +124,13 @@ class Gateway:
         cacheable: bool = False,
         wanted: Callable[[], bool] | None = None,
     ) -> None:
-        """Bytes of an existing object are replaced.
+        """Writes to an existing object.
 
         :param checked: refuse data objects of snapshots.
-        :param client: ``None`` for this sheep itself. When a client has gone, its changes that have not left are
-            dropped, and none is applied after a change of a client that came later (see ``fencing``).
+        :param client: ``None`` for this sheep itself. When a client disconnects, its unsent changes are dropped, and
+            none is applied after a change of a later client (see ``fencing``).
         :param cacheable: the client sends flushes, so on a write-back volume the write need not be durable yet.
-        :param wanted: whether a change that has had to wait, or must be tried again, is still right.
+        :param wanted: whether a change that has had to wait, or must be tried again, is still valid.
         """
         change = _Submitted(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client)
         change.condition = wanted
@@ -153,7 +153,7 @@ class Gateway:
         wanted: Callable[[], bool] | None = None,
         unmapped: bool = False,
     ) -> None:
-        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros.
+        """Creates the object with ``data``, and around it the bytes of ``cow_oid`` or zeros.
 
         :param unmapped: the caller has the volume's map lease, and the map names the object only after a success.
         """
@@ -169,10 +169,10 @@ class Gateway:
         client: Client | None = None,
         wanted: Callable[[], bool] | None = None,
     ) -> None:
-        """The object is gone everywhere; NO_OBJ if no node had it.
+        """Removes the object from all its nodes. The result is NO_OBJ if no node had it.
 
         :param client: as in ``submit_write``.
-        :param wanted: whether a removal that must be tried again is still right: others may have made the object again.
+        :param wanted: whether a retry is still valid. Another client may have created the object again.
         """
         change = _Submitted(self, FORWARD_REMOVE, oid, 0, b"", lambda result, _: done(result), 0, 0, False, client)
         change.condition = wanted
@@ -189,24 +189,24 @@ class Gateway:
         policy: int = 0,
         client: Client | None = None,
     ) -> None:
-        """Bytes of an existing object are zeros that need no space.
+        """Turns a range of an existing object into zeros that need no space.
 
-        NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
+        NO_OBJ means that the object does not exist. If the discard emptied it, its volume now has a hole there.
         """
         change = _Submitted(self, DISCARD, oid, offset, b"", done, copies, policy, True, client)
         change.length = length
         self.attempt(change)
 
     def submit_decref(self, ledger: int, generation: int, count: int, done: Callable[[int], None]) -> None:
-        """A reference to the ledger's data object is dropped, once. EIO: it is unknown whether it was."""
+        """Drops a reference to the ledger's data object, at most once. EIO means that the outcome is unknown."""
         _Decref(self, ledger, generation, count, lambda result, _: done(result)).start()
 
     def submit_flush(self, vid: int, done: Done, client: Client | None = None) -> None:
-        """All acknowledged writes to the volume are on stable storage (except under ``-n``). EIO: some may be lost."""
+        """Makes all acknowledged writes to the volume durable (except with ``-n``). EIO means that some may be lost."""
         self.flushes.flush(vid, done, client=client)
 
     def submit_fence(self, oid: int, done: Callable[[int], None], client: Client | None = None) -> None:
-        """Each change of the object that any sheep has sent so far is at all its nodes, or will never be applied.
+        """Waits until each change that any sheep has sent to the object is on all its nodes, or can never be applied.
 
         :param client: as in ``submit_write``.
         """
@@ -221,7 +221,7 @@ class Gateway:
         return client.fenced_object == (oid, self.state.epoch)
 
     def attempt(self, change: _Submitted) -> None:
-        """The change joins the batch."""
+        """Adds the change to the current batch."""
         if change.is_first:
             if change.client is not None and not change.client.is_open():
                 change.done(Result.NETWORK_ERROR, None)
@@ -321,7 +321,7 @@ class Gateway:
         return not (state.settings_complete and state.may_write(vid_of(oid), change.client.host))
 
     def _admit(self, change: _Submitted) -> Placement | None:
-        """Where an object is that is not known to be plain; ``None`` if the change was refused, and has finished."""
+        """The placement of an object that is not known to be plain, or ``None`` after refusing the change."""
         try:
             placement = self.placer.placement(change.oid, change.copies, change.policy)
         except Exception as error:  # a redundancy plugin is missing, or has failed
@@ -339,7 +339,7 @@ class Gateway:
     # ---- waiting
 
     async def drain(self, vid: int) -> None:
-        """Every change of the volume's objects that is in flight through this gateway now has ended."""
+        """Waits for the changes of the volume's objects that are now in flight through this gateway."""
         if oids := {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}:
             drain = _Drain(oids)
             self.drains.append(drain)
@@ -349,7 +349,7 @@ class Gateway:
             self.unanswered.discard(inode)
 
     async def fence(self, vid: int) -> None:
-        """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
+        """Waits until each change of the volume that was sent to this sheep has ended, or can no longer arrive."""
         queues = self.primary.queues
 
         def pass_queues(done: Callable[[int], None]) -> None:
@@ -368,7 +368,7 @@ class Gateway:
 
     @property
     def changes_in_flight(self) -> int:
-        """Changes that have not ended."""
+        """The number of changes that have not ended."""
         return sum(self.in_flight.values())
 
 
@@ -444,7 +444,7 @@ class _Submitted(Operation):
         self.applied(response.result)
 
     def applied(self, result: int) -> None:
-        """The present attempt has its result."""
+        """Handles the result of the current attempt."""
         assert self.running, f"a change of oid={self.oid:016x} gets a result without an attempt"
         self.running = False
         if not result:
@@ -465,7 +465,7 @@ class _Submitted(Operation):
             self.ended(self.epoch, Result.NETWORK_ERROR, None)
 
     def fenced(self, primary: NodeId, asked_at: float, result: int) -> None:
-        """The primary has made the fence that the client's first change there waits for, or has failed to."""
+        """Continues a client's first change at this primary, after the fence there has succeeded or failed."""
         if result:
             self.applied(result)
             return
@@ -504,7 +504,7 @@ class _Submitted(Operation):
 
 
 class _Decref(Operation):
-    """A dropped reference: to the primary of the ledger."""
+    """Sends a dropped reference to the primary of the ledger."""
 
     def __init__(self, gateway: Gateway, oid: int, generation: int, count: int, done: Done) -> None:
         self.parked = gateway.parked

@@ -9,10 +9,10 @@ At every moment of an epoch exactly one sheep orders an object:
 * At the primary a lease is an exclusive change in the object's queue: it begins when all earlier changes have ended,
   and later ones wait behind it. No other part of the primary has to know of leases.
 * A change that waits there has the lease revoked. The lessee sends no more changes of the object and waits for those
-  under way. Then it waits until every node has responded once more: what a broken connection may have left on its way
-  is dead by then, because a new connection closes the older ones of the same sheep (see ``fencing``).
-* A new epoch ends all leases. A lessee that has not heard of it goes on for a moment, as a replaced primary does: the
-  nodes that are in the new epoch refuse, and no change is complete without all of them.
+  under way. Then it waits until every node has responded once more: requests on a broken connection can no longer
+  arrive by then, because a new connection closes the older ones of the same sheep (see ``fencing``).
+* A new epoch ends all leases. A lessee that has not heard of it continues for a moment, as a replaced primary does. But
+  the nodes in the new epoch refuse its changes, and no change is complete without all nodes.
 * A fence at a primary (see ``fencing``) lets a new client of the gateway write only after the older requests that other
   sheep have sent there. These may wait for a lease, so the gateway first abandons all its leases from that primary.
 * The undo records of an erasure-coded object are handed over (``StripUndo.hand_over``) before a lease begins and before
@@ -41,7 +41,7 @@ from sheepdog.wire.results import Result
 
 FORWARDED_MAX = 4  # writes of an object that go to its primary before its lease is asked for
 LARGE_BYTES = 1 << 20  # of a write that asks for the lease at once
-SHARED = -64  # where the count begins again after another sheep wanted the object
+SHARED = -64  # the count restarts here after another sheep wanted the object
 COUNTED_MAX = 1 << 14  # objects whose writes are counted
 GRANTED_MAX = 1 << 12  # by one primary; the oldest is revoked for another
 
@@ -49,7 +49,7 @@ Answer = Callable[[int], None]
 
 
 class _Lease:
-    """What a primary has granted."""
+    """A lease that this primary has granted."""
 
     __slots__ = ("finish", "leases", "link", "number", "oid", "revoking", "wanted")
 
@@ -57,10 +57,10 @@ class _Lease:
         self.leases = leases
         self.oid = oid
         self.link = link
-        self.number = number  # of the lessee
+        self.number = number  # chosen by the lessee
         self.finish = finish
         self.wanted = False
-        self.revoking = False  # and no answer is here yet
+        self.revoking = False  # a revocation awaits its response
 
     def revoke(self) -> None:
         self.wanted = True
@@ -77,11 +77,11 @@ class _Lease:
             self.back()
 
     def lapse(self, placement: Placement | None) -> None:
-        """Its epoch is over. ``placement`` is the object's present one, ``None`` while this sheep does not serve."""
+        """Handles the end of its epoch. ``placement`` is the current one, or ``None`` if this sheep does not serve."""
         self.back()
 
     def back(self) -> None:
-        """Nothing of the lessee can reach a node any more."""
+        """Ends the lease. No request of the lessee can take effect any more."""
         self.leases.ended(self)
 
 
@@ -94,7 +94,7 @@ class _ShardLease(_Lease):
         self, leases: Leases, oid: int, link: PeerLink, number: int, finish: Answer, holders: tuple[NodeId, ...]
     ) -> None:
         super().__init__(leases, oid, link, number, finish)
-        self.holders: tuple[NodeId, ...] | None = holders  # None when there may have been others since
+        self.holders: tuple[NodeId, ...] | None = holders  # None if the nodes may have changed since
         self.lapsed = False
         self.returning = False
 
@@ -118,7 +118,7 @@ class _ShardLease(_Lease):
 
 
 class Leases:
-    """Of one sheep that stores objects: the leases that it holds, and those that it granted."""
+    """The write leases that one storage node holds, and those that it has granted."""
 
     def __init__(self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool, undo: StripUndo) -> None:
         self._undo = undo
@@ -127,15 +127,17 @@ class Leases:
         self._primary = primary
         self._peers = peers
         self.held: dict[int, int] = {}
-        """The objects whose writes do not go to their primaries, with the numbers of the leases. Also those that were
-        asked for: their writes wait in the queue until the answer is here."""
+        """The lease numbers of the objects whose writes bypass their primaries.
+
+        This includes requested leases, whose writes wait in the queue for the response.
+        """
         self._ours = primary.leased
         self._asking: dict[int, int] = {}
         self._number = 0
         self._forwarded: dict[int, int] = {}
         self._granted: dict[int, _Lease] = {}
         self.unreached: list[_Lease] = []
-        """Leases that could not be revoked: again with the next tick."""
+        """Leases whose revocation failed. The next tick tries again."""
         self._epoch = state.epoch
         self._status = state.status
         state.observe(self._changed)
@@ -159,7 +161,7 @@ class Leases:
     # ---- as a gateway
 
     def forwarded(self, oid: int, placement: Placement) -> None:
-        """A write of a plain object is on its way to the primary."""
+        """Counts a write of a plain object that was forwarded to the primary, and asks for the lease after enough."""
         if len(placement.links) < 2:
             return  # a lease would save no hop
         counts = self._forwarded
@@ -202,15 +204,15 @@ class Leases:
         link.request(LeaseRequest(LEND, oid, number), epoch, answered, patient=True)
 
     def abandon(self, primary: NodeId) -> None:
-        """What is written from now on goes to that primary, which will revoke what we have."""
+        """Stops using the leases from this primary. Later writes go to it, and it then revokes the leases."""
         for oid in [oid for oid in self.held if self._placer.placement(oid).primary == primary]:
             del self.held[oid]
 
     def release(self, oid: int, number: int, answer: Answer) -> None:
-        """The primary wants to order the object: ``answer(0)`` when nothing of ours can reach a node any more.
+        """Returns a revoked lease. Calls ``answer(0)`` when no request of this sheep can take effect any more.
 
-        What waits in the queue is made first. Sent to the primary now, it could come after what was written since by a
-        client that has gone from here to another sheep.
+        The writes that wait in the queue are made first. If they were forwarded now, they could overwrite newer data of
+        a client that has moved to another sheep.
         """
         if self._asking.get(oid, number) != number:
             # A lease that we abandoned. Nothing of it is under way, and we get the next one only after this answer.
@@ -225,7 +227,7 @@ class Leases:
         self._reach_all(oid, finish)
 
     def _reach_all(self, oid: int, done: Answer) -> None:
-        """``done(0)`` when every other node has answered."""
+        """Calls ``done(0)`` when every other node of the object has responded."""
         links = self._placer.placement(oid).links
         results: list[int] = []
 
@@ -242,7 +244,7 @@ class Leases:
     # ---- as a primary
 
     def grant(self, oid: int, lessee: NodeId, number: int, answer: Answer) -> None:
-        """``lessee`` is to order the object's changes: ``answer(0)`` when it may begin."""
+        """Grants the object's lease to ``lessee``. Calls ``answer(0)`` when it may begin."""
         placement = self._placer.plain()[oid]
         if placement is None or not placement.here or lessee == self.state.me.id:
             answer(Result.INVALID_PARMS)
@@ -253,7 +255,7 @@ class Leases:
         self._primary.queues.enter(oid, partial(self._grant, oid, lessee, number, placement, answer), _ignore)
 
     def _refusal(self, oid: int, placement: Placement) -> int:
-        """Why the object cannot be granted now; 0 if it can."""
+        """The result code that refuses the lease now, or 0 if it can be granted."""
         primary = self._primary
         mends = not placement.identical and primary.recovery.must_mend(oid)
         if mends or primary.former.behind or oid in primary.unsettled.oids:
@@ -283,9 +285,9 @@ class Leases:
             self.hand_over(oid, placement.holders, begin)
 
     def hand_over(self, oid: int, holders: tuple[NodeId, ...] | None, done: Answer) -> None:
-        """As ``StripUndo.hand_over``. If that cannot be done, the object is settled before its next change.
+        """As ``StripUndo.hand_over``. If that fails, the object is resynced before its next change.
 
-        :param holders: ``None`` if they have changed: all members are asked then.
+        ``holders`` are the object's nodes, or ``None`` if they have changed. All members are asked then.
         """
 
         def handed(result: int) -> None:
@@ -302,17 +304,17 @@ class Leases:
 
     @property
     def granted(self) -> int:
-        """Objects of ours that others order."""
+        """The number of leases that this primary has granted."""
         return len(self._granted)
 
     def ended(self, lease: _Lease) -> None:
-        """The order of its object is ours again."""
+        """Ends the lease, so that this primary orders the object again."""
         if self._granted.get(lease.oid) is lease:
             del self._granted[lease.oid]
             lease.finish(0)
 
     def tick(self) -> None:
-        """Leases are revoked again where the lessee could not be reached."""
+        """Repeats the revocations that have failed."""
         if self.unreached:
             unreached, self.unreached = self.unreached, []
             for lease in unreached:
@@ -321,4 +323,4 @@ class Leases:
 
 
 def _ignore(_: int) -> None:
-    """Asking and granting answer for themselves."""
+    """Ignores the result, because requests and grants of leases send their own responses."""

@@ -1,4 +1,4 @@
-"""What the data path needs of recovery when something is missing here, or may be out of step."""
+"""What the data path needs from recovery when a local shard is missing or may be divergent."""
 
 from __future__ import annotations
 
@@ -15,51 +15,51 @@ def part_of(content: Buffer, offset: int, length: int) -> bytes:
 
 
 class Mender(Protocol):
-    """Brings all shards of an object in step, at its primary."""
+    """Resyncs and rebuilds the shards of an object, at its primary."""
 
     no_room: set[int]
     """The objects whose last resync has failed on a full disk."""
 
     def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
-        """Reads an erasure-coded object from wherever its shards are. For a caller that is alone in its queue."""
+        """Reads an erasure-coded object from wherever its shards are, as part of an exclusive change."""
 
     def settle(self, oid: int, done: Callable[[int], None]) -> None:
-        """Every holder has the same version. For a caller that is alone in the object's lane."""
+        """Resyncs the object, so that all its nodes have the same version, as part of an exclusive change."""
 
 
 class Recovery(Protocol):
-    """Finds what belongs here, and knows what cannot be found."""
+    """Fetches the shards that belong on this node, and knows which ones cannot be found."""
 
     @property
     def mender(self) -> Mender | None:
         """None without a store."""
 
     def may_find(self, oid: int) -> bool:
-        """Whether an object that is missing here may still turn up by ``fetch``."""
+        """Whether ``fetch`` may still find an object that is missing here."""
 
     def has_no_room(self, key: ShardKey) -> bool:
-        """The shard belongs here and is missing for want of space: to bring it again would fail again."""
+        """Whether the shard is missing here for lack of space, so that another fetch would fail too."""
 
     def fetch(self, oid: int, index: int, done: Callable[[int], None]) -> None:
-        """The shard is here, brought from wherever it exists; ``done(result)``, NO_OBJ when nobody has it."""
+        """Fetches the shard from any node that has it. The result is NO_OBJ if none has."""
 
     def look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
-        """``done(result, content)`` of an object of whole copies that ``fetch`` found no room for."""
+        """Reads a replicated object for which ``fetch`` found no space, and calls ``done(result, content)``."""
 
     def must_mend(self, oid: int) -> bool:
-        """Whether strips of the object may be missing or out of step, so that it is to be mended before a change."""
+        """Whether shards of the object may be missing or divergent, so that it needs a resync before a change."""
 
     def hurried(self, oid: int, done: Callable[..., None]) -> Callable[..., None]:
-        """``done`` of a guest's request that may wait for a mend. Until it is called, the object is not paced."""
+        """Wraps ``done`` of a guest's request. Until it is called, the object's rebuild is not throttled."""
 
     def mend(self, oid: int, done: Callable[[int], None]) -> None:
-        """All shards of the object are where they belong, which its primary sees to."""
+        """Has the object's primary restore all its shards on the nodes where they belong."""
 
     def serve(self, key: ShardKey, request: Request, answer: Callable[[int, Any, bytes], None]) -> None:
-        """Another sheep recovers: ``answer(result, content, variant)`` tells what we have of the shard."""
+        """Serves a recovering sheep: ``answer(result, content, variant)`` gets this node's version of the shard."""
 
     def patch(self, key: ShardKey, base: int, patch: Buffer, done: Callable[[int, Any], None], *, size: int) -> None:
-        """The live shard, of ``size`` bytes, is that base with the patch (``recovery.patch_bases``)."""
+        """Makes the live shard, of ``size`` bytes, from that base and the patch (``recovery.patch_bases``)."""
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
-        """Result, variant and body of the answer to another sheep that asks how far recovery came here."""
+        """The result, variant and body of the response to a sheep that asks for this node's recovery progress."""

@@ -138,7 +138,7 @@ class PeerRequests:
         return 0 < (request.epoch - self._state.epoch) & 0xFFFFFFFF < 0x80000000
 
     def _fence_mark(self, connection: ClientConnection, request: Request) -> None:
-        """What was sent before a mark may wait for its epoch; then the mark waits behind it."""
+        """Serves a fence mark. Earlier requests may be waiting for their epoch, and the mark then waits behind them."""
         if self._is_early(request):
             self._early.append((connection, request, self._fence_mark))
         else:

@@ -1,6 +1,6 @@
-"""Where the shards of an object belong, and by which scheme: ring, volume table and redundancy plugins put together.
+"""Computes an object's nodes and redundancy scheme, from the ring, the volume table and the redundancy plugins.
 
-Kept per object for as long as a ring stands, because it is asked on every request.
+Every request needs the result, so it is cached for each object until the ring changes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SchemeOf = Callable[[int, int], RedundancyScheme]  # policy byte, number of shar
 
 
 class Holders(NamedTuple):
-    """An ordered set of nodes as this sheep sees it. Many objects share one, because comparing node ids is slow."""
+    """The nodes of an object, in order. Many objects share one instance, because comparing node ids is slow."""
 
     nodes: tuple[Node, ...]
     ids: tuple[NodeId, ...]
@@ -43,10 +43,7 @@ class Holders(NamedTuple):
 
 
 class Placement:
-    """The holders of one object under one ring.
-
-    What every request asks is worked out once.
-    """
+    """The nodes of one object in one ring, with the derived values that every request needs."""
 
     __slots__ = (
         "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "placed_as",
@@ -65,8 +62,8 @@ class Placement:
         striped_bytes: int,
         unit_bytes: int = 0,
     ) -> None:
-        self.ring = ring  # what this is valid for
-        self.replica = ShardKey(oid, REPLICA)  # names a whole copy
+        self.ring = ring  # the placement is valid only for this ring
+        self.replica = ShardKey(oid, REPLICA)  # the key of a replica
         self.placing = placing
         self.placed_as = placing.placement_oid(oid)  # equal for objects that are always placed together
         _, self.holders, self.index, self.others, self.links, self.replica_set = holders
@@ -90,11 +87,10 @@ class Placement:
 
 
 class PlainObjects(dict[int, Placement | None]):
-    """Where the objects are to which a write needs no further thought; ``None`` for all others.
+    """The placements of the objects whose writes need no further checks, and ``None`` for all others.
 
-    A plain object is a data object with all its shards, of a volume that is known and no snapshot. That is found out
-    when it is first asked for, and forgotten with all others when there is another ring, or something else is known of
-    volumes (``Placer.plain``).
+    A *plain* object is a data object of a known volume that is no snapshot, with enough zones for all its shards.
+    Entries are computed on first use. ``Placer.plain`` drops them all when the ring or the volume table changes.
     """
 
     def __init__(self, placer: Placer, ring: Ring, vdis: VdiTable) -> None:
@@ -112,7 +108,7 @@ class PlainObjects(dict[int, Placement | None]):
         if not oid & TYPE_BITS and vid in self._vdis.schemes and vid not in self._vdis.snapshots:
             try:
                 placement = self._placer.placement(oid)
-            except Exception:  # of a redundancy plugin; the request meets it again, where it can fail alone
+            except Exception:  # of a redundancy plugin; it recurs on the slow path, and fails one request
                 return None
             if placement.short:
                 placement = None
@@ -162,7 +158,7 @@ class Placer:
         holders = self._holders.get(identities := tuple(map(id, nodes)))
         if holders is None:
             holders = self._holders[identities] = Holders.of(nodes, state.me.id, self._peers)
-        # Every strip has the size of a data object's, also the strips of attributes, which are smaller.
+        # Every shard has the size of a data object's shard, even for attributes, which are smaller.
         sizes = object_bytes(oid, shift), 1 << shift, unit_of(oid, unit_shift)
         made = Placement(oid, placing, ring, holders, scheme, *sizes)
         self._cache[oid] = (made, asked)
@@ -193,7 +189,7 @@ class Placer:
         return locate
 
     def plain(self) -> PlainObjects:
-        """What is known of plain objects at this moment; not to be kept."""
+        """The current cache of plain objects. The caller must not keep it."""
         state = self._state
         known = self._plain
         if known.ring is not state.ring or known.edition is not state.vdis.edition:

@@ -44,7 +44,7 @@ from sheepdog.wire.peer_messages import (
 from sheepdog.wire.results import Result
 
 BATCH_MAX = 8  # writes; the other nodes work on one batch while the next is made here
-NOT_TOLD = -1  # no low-water mark
+NOT_TOLD = -1  # the node's low-water mark is unknown
 MOVED = -1  # result of a change that has to go to the primary after all; never sent
 
 
@@ -67,7 +67,7 @@ class OrderedChange(Protocol):
 
 @dataclass(slots=True)
 class PlainChange:
-    """A ``OrderedChange`` that is nothing else."""
+    """An ``OrderedChange`` with no other state."""
 
     oid: int
     offset: int
@@ -114,7 +114,7 @@ class Primary:
     # ---- the rules of all changes
 
     def is_current(self, placement: Placement) -> bool:
-        """The placement is that of the present epoch, and this sheep is a member of it."""
+        """Whether the placement is that of the current ring, and this sheep serves."""
         return placement.ring is self._state.ring and self._state.status is OK
 
     def preallocates(self, data: Buffer) -> bool:
@@ -122,7 +122,7 @@ class Primary:
         return not len(data) and self._state.thin
 
     def refusal(self, oid: int, placement: Placement) -> int:
-        """Why a change cannot be made now at the nodes of ``placement``; 0 if it can."""
+        """The result code that refuses a change at the nodes of ``placement`` now, or 0 if it can be made."""
         state = self._state
         if placement.ring is not state.ring or state.status is not OK:
             return Result.OLD_NODE_VER  # while the change waited for its turn an epoch began, or our session ended
@@ -131,13 +131,13 @@ class Primary:
         return 0
 
     def is_quiet(self, oid: int) -> bool:
-        """No change of the object is running or incomplete here, it is not leased, and recovery does not bring it."""
+        """Whether the object has no running or incomplete change here and no lease, and recovery will not fetch it."""
         if oid in self.queues or oid in self.unsettled.oids:
             return False
         return not (self.former.behind or self.recovery.may_find(oid))
 
     def fan_out(self, oid: int, placement: Placement, done: Done) -> FanOut | None:
-        """An exclusive change is about to go to all nodes; ``None`` if it was refused, and ``done`` has been called."""
+        """Begins to send an exclusive change. If it is refused, calls ``done`` and returns ``None``."""
         assert self.queues.is_exclusive(oid), f"an exclusive change of oid={oid:016x} does not run alone"
         if refused := self.refusal(oid, placement):
             done(refused)
@@ -147,7 +147,7 @@ class Primary:
     # ---- replicated objects
 
     def write(self, batch: Sequence[OrderedChange], *, queued: bool = False, fetched: bool = False) -> None:
-        """Bytes of existing objects are replaced at all their replicas.
+        """Writes to all replicas of existing objects.
 
         This sheep is the primary of each object, or had its lease. A write ends with ``MOVED`` if the lease is gone
         when its turn comes.
@@ -215,7 +215,7 @@ class Primary:
         self._send(at_once=len(batch) >= BATCH_MAX)
 
     def _send(self, at_once: bool = False) -> None:
-        """The writes that have collected go to the other replicas."""
+        """Sends the collected writes to the other replica nodes."""
         placement = self._unsent_to
         if placement is not None:
             unsent, self._unsent, self._unsent_to = self._unsent, [], None
@@ -223,7 +223,7 @@ class Primary:
                 self._peers.broadcast(placement.links, self._state.epoch, unsent, at_once=at_once)
 
     def _failed_here(self, write: OrderedChange, fan: FanOut, result: int, fetched: bool) -> None:
-        """The local replica refuses a write of which no other node has heard."""
+        """Handles a write that failed on the local replica before it was sent to another node."""
         if result != Result.NO_OBJ:
             # Space can end inside a write where the guest had discarded, and an unexpected error can leave anything.
             torn = result == Result.SYSTEM_ERROR or (result == Result.NO_SPACE and len(write.data) > BLOCK_BYTES)
@@ -245,18 +245,18 @@ class Primary:
     def write_now(
         self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done, *, cached: bool = False
     ) -> None:
-        """One write, as a part of a change that is running in the object's queue."""
+        """Makes one write, as part of a change that is running in the object's queue."""
         self.write((PlainChange(oid, offset, data, placement, done, cached=cached),), queued=True)
 
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
-        """Bytes of an existing object become zeros that need no space, as a part of an exclusive change."""
+        """Turns a range of an existing object into zeros that need no space, as part of an exclusive change."""
         if fan := self.fan_out(oid, placement, done):
             message = ReplicaDiscard(oid, offset, length, placement.copies, fan.sequence, self.unsettled.low_water)
             self._peers.broadcast(placement.links, self._state.epoch, ((message, fan.answered),))
             self.shards.discard(placement.replica, offset, length, fan.stored)
 
     def create_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """The object holds ``data`` and zeros, as a part of an exclusive change. An older object is replaced."""
+        """Creates the object from ``data`` and zeros, as part of an exclusive change. It replaces an existing one."""
         reserves = self.preallocates(data)
         if fan := self.fan_out(oid, placement, done):
             message = ShardChange(
@@ -271,7 +271,7 @@ class Primary:
     # ---- all objects
 
     def remove_now(self, oid: int, placement: Placement, done: Done) -> None:
-        """The object is removed at all nodes, as a part of an exclusive change. NO_OBJ: no node had it."""
+        """Removes the object from all nodes, as part of an exclusive change. NO_OBJ means that no node had it."""
         missing: list[int] = []
 
         def finish(result: int) -> None:
@@ -284,7 +284,7 @@ class Primary:
             return
 
         def gone(result: int) -> int:
-            if result == Result.NO_OBJ:  # no obstacle: that is what was asked for
+            if result == Result.NO_OBJ:  # not an error for a removal
                 missing.append(result)
                 return 0
             return result
@@ -300,7 +300,7 @@ class Primary:
                 next(links).request(message, self._state.epoch, lambda said: fan.answered(Response(gone(said.result))))
 
     def settle(self, oid: int, done: Done, *, if_needed: bool = False) -> None:
-        """The object's changes have ended, and all nodes have the same version of it (see ``recovery.settle``).
+        """Waits for the object's changes, and then resyncs it (see ``recovery.settle``).
 
         :param if_needed: the versions are compared only if a change has failed, or the epoch is not clean yet.
         """
@@ -326,21 +326,21 @@ class Primary:
             link.request(message, self._state.epoch, lambda response: done(response.result), patient=True)
 
     def tick(self) -> None:
-        """Sends the low-water mark to the nodes that no later change has told it, and asks those that may be behind."""
+        """Sends the low-water mark to nodes that no later change has carried it to, and polls former replica nodes."""
         if self.former.behind:
             self.former.ask()
         low_water = self.unsettled.low_water
         for link in self._peers.links():
             earlier, link.told_at_tick = link.told_at_tick, link.told
             if link.told != earlier and not link.idle:
-                continue  # changes follow each other, and each one tells it
+                continue  # the link is busy, and each change carries the mark
             if link.told and link.told != low_water:
                 link.told = link.told_at_tick = low_water
                 link.request(LowWater(low_water), self._state.epoch, partial(_low_water_told, link))
 
 
 def _after_overlap(placement: Placement, done: Done, result: int) -> None:
-    """If a write failed that was sent before it was made here, the next attempt is made here first."""
+    """After an overlapped write has failed, makes the next attempt write the local replica first."""
     if result:
         placement.writes_well = False
     done(Result.NETWORK_ERROR if result == Result.NO_OBJ else result)  # recovery may still find the object
@@ -348,4 +348,4 @@ def _after_overlap(placement: Placement, done: Done, result: int) -> None:
 
 def _low_water_told(link: PeerLink, response: Response) -> None:
     if response.result == Result.NETWORK_ERROR:
-        link.told = NOT_TOLD  # again with the next tick
+        link.told = NOT_TOLD  # the next tick sends it again

@@ -24,7 +24,7 @@ Span: TypeAlias = tuple[int, int, bool]  # of a plain write: its offset, its end
 
 
 class ObjectQueue:
-    """Exists while a change of the object is running."""
+    """The queue of one object. It exists only while a change is running."""
 
     __slots__ = ("advancing", "end", "exclusive", "running", "slow", "waiting", "wanted")
 
@@ -32,13 +32,13 @@ class ObjectQueue:
         self.running = 0
         self.exclusive = False
         self.slow = False  # a slow write has joined since nothing was running
-        self.end = 0  # of the writes that have joined since then, the highest
+        self.end = 0  # the highest end of the writes that have joined since then
         self.advancing = False  # waiting changes are being started
         self.wanted: Callable[[], None] | None = None  # called when a change has to wait
         self.waiting: deque[_Turn] | None = None
 
     def admit(self, span: Span | None) -> bool:
-        """The change is running, if it may run beside the others. ``None`` stands for an exclusive change."""
+        """Counts the change as running, if it may run beside the others. ``None`` stands for an exclusive change."""
         if span is None:
             if self.running:
                 return False
@@ -90,7 +90,7 @@ class ObjectQueues:
         self._queues: dict[int, ObjectQueue] = {}
 
     def join(self, oid: int, span: Span | None) -> bool:
-        """The change runs until ``leave``, if it has to wait for nothing."""
+        """Admits the change if it need not wait, and returns whether it did. The caller must then call ``leave``."""
         queue = self._queues.get(oid)
         if queue is None:
             queue = self._queues[oid] = ObjectQueue()
@@ -113,7 +113,7 @@ class ObjectQueues:
             queue.wanted()
 
     def leave(self, oid: int) -> None:
-        """A change has ended, and the changes that waited for it begin."""
+        """Ends a change, and starts those that waited for it."""
         queue = self._queues[oid]
         assert queue.running > 0, f"no change of oid={oid:016x} is running"
         queue.running -= 1
@@ -133,11 +133,11 @@ class ObjectQueues:
             del self._queues[oid]
 
     def hold_back(self, oid: int) -> None:
-        """Later changes wait until the running ones have ended."""
+        """Makes later changes wait until the running ones have ended."""
         self._queues[oid].exclusive = True
 
     def yield_to_others(self, oid: int, wanted: Callable[[], None]) -> None:
-        """The running exclusive change ends on request: ``wanted()`` is called when another one waits behind it."""
+        """Calls ``wanted()`` when a change waits behind the running exclusive one, which can then end early."""
         assert self.is_exclusive(oid), f"oid={oid:016x}"
         queue = self._queues[oid]
         queue.wanted = wanted
@@ -145,7 +145,7 @@ class ObjectQueues:
             wanted()
 
     def is_exclusive(self, oid: int) -> bool:
-        """Exactly one change of the object is running, and no other can begin."""
+        """Whether exactly one change of the object is running, and no other can begin."""
         queue = self._queues.get(oid)
         return queue is not None and queue.exclusive and queue.running == 1
 
@@ -159,9 +159,9 @@ class ObjectQueues:
         return list(self._queues)
 
     def __contains__(self, oid: int) -> bool:
-        """A change of the object is running."""
+        """Whether a change of the object is running."""
         return oid in self._queues
 
     def __len__(self) -> int:
-        """Objects with running changes. A lease that nothing waits for does not count."""
+        """The number of objects with running changes. A lease that nothing waits for does not count."""
         return sum(1 for queue in self._queues.values() if queue.wanted is None or queue.waiting)

@@ -30,7 +30,7 @@ READ_BYTES_MAX = 64 << 20  # unless there are larger objects
 
 
 def is_too_long(length: int, state: SheepState) -> bool:
-    """A request may not ask for so many bytes."""
+    """Whether a read of this length exceeds the limit."""
     return length > READ_BYTES_MAX and length > state.object_bytes_max()
 
 
@@ -47,7 +47,7 @@ class Reader(Protocol):
     in_flight: dict[int, int]
 
     def reads_here(self, oid: int, placement: Placement) -> bool:
-        """Its own replica is as good as the primary's."""
+        """Whether the gateway's own replica is as current as the primary's."""
 
 
 class Read(Operation):
@@ -121,7 +121,7 @@ class Read(Operation):
             self.start()
 
     def _around_slow_primary(self) -> bool:
-        """Whether the read has gone to another replica."""
+        """Sends the read to another replica node if the primary is slow, and returns whether it did."""
         gateway, placement = self.gateway, self.placement
         slow = gateway.peers.latencies.slow
         if placement.primary not in slow or placement.local or self.oid in gateway.in_flight or not gateway.state.thin:
@@ -205,7 +205,7 @@ class Read(Operation):
             self.ended(self.epoch, result, None)
 
     def _seen(self, result: int, content: Buffer | None) -> None:
-        """Of an object that cannot be here for want of space."""
+        """Ends the read of an object that cannot be stored here for lack of space."""
         data = None if content is None else part_of(content, self.offset, self.length)
         self.ended(self.epoch, result, data)
 

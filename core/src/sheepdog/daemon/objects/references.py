@@ -6,12 +6,12 @@ and drops one reference for each data object that is not named any more. That is
 map writes to other entries may join, so that they share its round trip and its flush.
 
 Dropping (0, 0) removes the object, provided the inode's own volume made it; anything else goes to the ledger of the
-data object, whose primary reads, changes and writes it alone in the ledger's lane. No reference is dropped twice, or an
-object would go that is still in use: what a retry might repeat is not retried, and at worst an unused object stays
-for ``recovery.sweep``.
+data object, whose primary updates it in an exclusive change. Dropping a reference twice would remove an object that is
+in use. A drop with an unknown outcome is therefore not retried, and at worst an unused object stays for
+``recovery.sweep``.
 
-A deleted volume removes its private objects before it clears their entries. Nobody reads them any more and a removal
-can be repeated, so a fault between the two steps leaks nothing.
+A deleted volume removes its private objects before it clears their entries. No client reads them any more, and a
+removal can be repeated, so a fault between the two steps leaks nothing.
 """
 
 from __future__ import annotations
@@ -82,18 +82,18 @@ def is_map_write(oid: int, offset: int, length: int) -> bool:
 
 
 class Requests(Protocol):
-    """How an object is reached that may have any sheep as its primary."""
+    """Requests for objects whose primary may be any sheep."""
 
     @property
     def state(self) -> SheepState: ...
     def submit_remove(self, oid: int, done: Done, *, wanted: Callable[[], bool] | None = None) -> None:
-        """The object is gone everywhere; NO_OBJ if nobody had it.
+        """Removes the object from all its nodes. The result is NO_OBJ if no node had it.
 
-        :param wanted: whether a removal that must be tried again is still right.
+        :param wanted: whether a retry is still valid.
         """
 
     def submit_decref(self, ledger: int, generation: int, count: int, done: Done) -> None:
-        """A reference to the ledger's data object is dropped, once. EIO: nobody knows whether it was."""
+        """Drops a reference to the ledger's data object, at most once. EIO means that the outcome is unknown."""
 
 
 class References:
@@ -122,7 +122,7 @@ class References:
     # ---- map writes
 
     def write_map(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """The map entries are replaced at every holder and what they named before is released."""
+        """Replaces map entries on all replicas of the inode, and drops the references that they held."""
         if (offset - MAP_OFFSET) % 4 or len(data) % 4:
             done(Result.INVALID_PARMS)
             return
@@ -191,7 +191,7 @@ class References:
                 replace()
 
         quick = False
-        with suppress(Exception):  # whatever it is, the worker meets it as well, and ``have`` is told
+        with suppress(Exception):  # the worker thread gets the same error, and passes it to ``have``
             quick = read(True)
         if quick:
             replace()
@@ -296,7 +296,7 @@ class References:
         self._start_drops()
 
     def release(self, drop: Drop, done: Done) -> None:
-        """One reference is given up."""
+        """Drops one reference."""
         if not drop.private:
             self._gateway.submit_decref(ledger_oid(drop.oid), drop.generation, drop.count, done)
         elif vid_of(drop.oid) == drop.by:
@@ -309,7 +309,7 @@ class References:
             else:
                 done(Result.OLD_NODE_VER)
         else:
-            # Never shared, yet made by somebody else: the pair was lost. Leaking one object beats losing one.
+            # An unshared object of another volume: its pair was lost. A leaked object is better than a lost one.
             logger.warning(
                 "vid=%x releases oid=%016x, which has no reference count; keeping the object", drop.by, drop.oid
             )
@@ -317,13 +317,13 @@ class References:
 
     @property
     def idle(self) -> bool:
-        """No reference is waiting to be dropped."""
+        """Whether no reference is waiting to be dropped."""
         return not self._drops and not self._dropping
 
     # ---- ledgers, at their primary
 
     def decref(self, oid: int, generation: int, count: int, placement: Placement, done: Done) -> None:
-        """The ledger ``oid`` loses one reference of ``generation`` that had ``count`` children."""
+        """Drops from the ledger ``oid`` one reference of ``generation`` that had ``count`` children."""
         self._primary.queues.enter(oid, lambda finish: self._decref(oid, generation, count, placement, finish), done)
 
     def _decref(self, oid: int, generation: int, count: int, placement: Placement, done: Done) -> None:
@@ -355,7 +355,7 @@ class References:
                 shards.submit(load, loaded)
 
         def attempted(expected: Ledger | None, after: Callable[[], None], result: int) -> None:
-            """A change was tried. It counts once it is done here, for settling brings it to the others."""
+            """Counts the change as made if the local replica has it, because a resync brings it to the others."""
 
             def compare(outcome: int, ledger: Any) -> None:  # Any: what load() returned
                 if outcome or ledger != expected:
@@ -408,7 +408,7 @@ class References:
             self._loads.add((load, first_loaded))
 
     def _load_all(self, loads: list[tuple[Callable[[], Ledger | None], Loaded]], ended: Callable[[], None]) -> None:
-        """On one worker thread. After an error each ledger is read again by itself, and so gets its own result."""
+        """Reads the ledgers on one worker thread. After an error each is read again, and so gets its own result."""
         shards = self._primary.shards
 
         def loaded(result: int, ledgers: Any) -> None:  # Any: a list on success

@@ -5,8 +5,8 @@ to all its nodes. Each step has one batch under way, and collects the next one m
 whatever goes wrong with a batch, its objects take the single path, which has the rules for retries and resyncs. That
 also serves old nodes.
 
-A batch does not mark its objects as possibly divergent. If a crash leaves some of their replicas, nobody reads those,
-and the sweep removes them (``recovery.sweep``).
+A batch does not mark its objects as possibly divergent. If a crash leaves some of their replicas, no client reads
+those, and the sweep removes them (``recovery.sweep``).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class _Removal(NamedTuple):
 
 
 class Removals:
-    """Of one sheep, as a gateway and as a primary."""
+    """The batched removals of one sheep, as a gateway and as a primary."""
 
     def __init__(
         self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool, singly: Callable[..., None]
@@ -52,7 +52,7 @@ class Removals:
     # ---- as a gateway
 
     def submit(self, oid: int, done: Done, wanted: Callable[[], bool] = always) -> None:
-        """As ``Gateway.submit_remove``, for an object that nobody creates again. It may succeed if there was none."""
+        """As ``Gateway.submit_remove``, for an object that is never created again. A missing one may count as done."""
         self._submitted.add(_Removal(oid, done, wanted))
 
     def _route(self, removals: list[_Removal], wave_ended: Callable[[], None]) -> None:

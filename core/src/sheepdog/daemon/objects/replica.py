@@ -4,9 +4,9 @@ The writes of one receive are a batch. They share one flush, and their responses
 
 A new replica node lacks an object until recovery reaches it, and a change is complete only when every node has it. So
 the first write to such an object has it fetched at once, and the writes are *held* until it is here. The fetch reads
-piece by piece while the other nodes go on applying changes, so the result may have all, a part or nothing of each one.
-That does no harm: every change since the fetch began is held here and applied afterwards, so each byte ends as the last
-change left it.
+piece by piece while the other nodes continue to apply changes, so the result may have all, a part or nothing of each
+one. That does no harm: every change since the fetch began is held here and applied afterwards, so each byte ends as the
+last change left it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _HeldWrite(NamedTuple):
 
 
 class Replica:
-    """Of one sheep that stores objects."""
+    """Applies the changes that primaries send to this storage node."""
 
     def __init__(
         self, state: SheepState, shards: Shards, cache: WriteCache, unsettled: Unsettled, recovery: Recovery
@@ -59,9 +59,10 @@ class Replica:
     def write(
         self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, lent: bool, cached: bool
     ) -> None:
-        """Bytes of replicas are replaced. The requests are of the present epoch.
+        """Writes to local replicas. The requests are of the current epoch.
 
-        :param lent: the data lies in a receive buffer, and is valid only during this call.
+        With ``lent``, the data lies in a receive buffer, and is valid only during this call.
+
         :param cached: the writes may be acknowledged before they are durable.
         """
         shards, held = self._shards, self._held
@@ -92,7 +93,7 @@ class Replica:
     def create(
         self, connection: ClientConnection, batch: Sequence[Incoming], size: int, respond: Respond, *, only_new: bool
     ) -> None:
-        """Sparse replicas of ``size`` bytes are created. As ``write`` with lent data.
+        """Creates sparse replicas of ``size`` bytes. The data is valid only during this call.
 
         :param only_new: as in ``Shards.create``.
         """
@@ -117,7 +118,7 @@ class Replica:
         self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
 
     def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
-        """Bytes of a replica become zeros. For a replica that is still to come, that is a write of zeros."""
+        """Turns a range of a replica into zeros. If the replica must still be fetched, this is a write of zeros."""
         self._unsettled.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)
         key, epoch = ShardKey(discard.oid, REPLICA), self._state.epoch
 
@@ -142,7 +143,7 @@ class Replica:
             store.write(write.key, write.offset, write.data, partial(self._ended, write))
 
     def _ended(self, write: _HeldWrite, result: int, _: object = None) -> None:
-        """The store has given its result. A write whose replica is missing is held."""
+        """Handles the store's result. A write whose replica is missing is held until that has been fetched."""
         key = write.key
         if result != Result.NO_OBJ:
             write.done(result, None)

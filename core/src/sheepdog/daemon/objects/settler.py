@@ -1,4 +1,4 @@
-"""Asks the primaries of unsettled objects to settle them, until none is left (see ``unsettled``)."""
+"""Asks the primaries of possibly divergent objects to resync them, until none is left (see ``unsettled``)."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from sheepdog.wire.results import Result
 
 DOUBLED_MAX = 4  # times that the pause between two tries of one object doubles: each try reads all of it
 PARALLEL = 8
-# Of the notes about objects with changes under way. The first write to an object in a period costs a flush of its note,
-# and each note costs a resync after a crash. So a period is long as long as it has few notes.
+# The periods of the on-disk notes about objects with changes in flight. The first write to an object in a period costs
+# a flush of its note, and each note costs a resync after a crash. So a period is long while it has few notes.
 PERIOD_S, LONG_PERIOD_S = 2.0, 30.0
 FEW_NOTES = 1024
 PROBE_S = 1.0  # between two tries of objects whose resync has failed for a lasting cause
 
 
 class Settler:
-    """Of one sheep's unsettled objects."""
+    """Requests the resyncs of the objects that this sheep has marked."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Settler:
         batcher: Batcher,
         logs: Callable[[], Iterable[AppliedLog]] = tuple,
     ) -> None:
-        """:param logs: of all connections, what was applied and is not known to be complete."""
+        """:param logs: returns each connection's log of changes that were applied and may not be complete."""
         self._state = state
         self._unsettled = unsettled
         self._primary = primary
@@ -58,7 +58,7 @@ class Settler:
         unsettled.spread = self._spread
 
     def _spread(self, oid: int, done: Callable[[], None]) -> None:
-        """The other nodes of the object mark it, and so read it from its primary. That one reads its own replica."""
+        """Has the other replica nodes mark the object, so that they read it from its primary."""
         placement = self._placer.placement(oid)
         links = [link for link in placement.links if link is not placement.primary_link]
         one = collect(len(links), lambda _: done())
@@ -66,9 +66,10 @@ class Settler:
             link.request(Resync(oid, divergent=True), self._state.epoch, lambda _: one(0))
 
     def _changed(self) -> None:
-        """Who is no member any more tells nobody what is complete, even if its connection still stands.
+        """Marks the objects with unconfirmed changes when a member has left, or this sheep was not a member.
 
-        Nor may one whose member we were not for a while: it may have closed the connection without our hearing of it.
+        A node that has left sends no more low-water marks, even if its connection is still open. While this sheep was
+        away, a node may also have closed its connection unnoticed.
         """
         if self._state.status is not ClusterStatus.OK:
             self._was_away = True
@@ -80,18 +81,18 @@ class Settler:
         present = {node.id for node in self._ring.nodes}
         if self._was_away or any(node.id not in present for node in ring.nodes):
             self._was_away = self._state.status is not ClusterStatus.OK
-            # Whose connection is whose is not known here. Who stays has few changes under way.
+            # The logs do not say which node they belong to. The remaining members have few changes in flight.
             for log in self._logs():
                 self._unsettled.abandon(log)
                 log.clear()
 
     @property
     def busy(self) -> bool:
-        """There are objects to settle with the present members."""
+        """Whether there are objects that the current members can resync."""
         return len(self._unsettled.oids) > len(self._unsettled.hopeless)
 
     def tick(self, now: float) -> None:
-        """Some of the objects that are due are asked about."""
+        """Requests the resync of some objects that are due."""
         if self._state.status is not ClusterStatus.OK:
             # No notes are rotated either: recovery reads those of the previous process when the cluster runs again,
             # which can be any time after the start.
@@ -111,7 +112,7 @@ class Settler:
                 self._probe(now)
 
     def _probe(self, now: float) -> None:
-        """Tries the hopeless object that has waited longest, because the cause may be gone."""
+        """Retries the oldest object whose resync failed for a lasting cause, because the cause may be gone."""
         hopeless = self._unsettled.hopeless
         if hopeless and now - self._probed >= PROBE_S and self._asked.isdisjoint(hopeless):
             self._probed = now

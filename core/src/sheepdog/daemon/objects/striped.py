@@ -1,17 +1,17 @@
-"""Objects whose shards differ: erasure-coded reads and writes.
+"""Reads and writes of erasure-coded objects.
 
-The scheme (a plugin) says which bytes of which strips; this module moves them. Strip ``k`` belongs to the holder with
-placement index ``k``.
+The redundancy scheme (a plugin) maps an object's bytes to its shards, and this module transfers them. Shard ``k``
+belongs to the node with placement index ``k``.
 
-Writes of one object are made in *rounds*. A round runs alone in the object's lane at its primary, so that the
-read-modify-write of partial stripes sees no other writer. It takes all writes that came while the round before was
-under way, in their order: their stripes are read together, each holder gets one request with all pieces of its strip,
-and answers when one flush made them durable. So the more writes are waiting, the less each one costs. A round is one
-change: after a crash all of it stays, or all of it is taken back (``striped_undo``).
+The writes to one object are made in *rounds*. A round is an exclusive change at the primary, so that the
+read-modify-write of partial stripes sees no other writer. It takes, in order, all writes that arrived during the
+previous round. Their stripes are read together. Each node gets one request with all pieces of its shard, and responds
+after one flush. So the more writes are waiting, the less each one costs. After a crash, a round is kept or rolled back
+as a whole (``striped_undo``).
 
-Where the scheme has a stripe unit, a round reads only the units that it does not replace, and writes only those that
-it changes, and the parity. A holder whose strip stays as it is gets an empty change. The verdict on a round counts on
-every holder's last record being of that round: an older one might be taken for the last, and rolled back.
+If the scheme has a stripe unit, a round reads only the units that it does not replace, and writes only the changed
+units and the parity. A node whose shard does not change gets an empty change. The decision on an interrupted round
+needs every node's last record to be of that round: an older record might be taken for the last, and rolled back.
 
 A gateway that holds the object's write lease (``leases``) makes the rounds in place of the primary.
 """
@@ -42,7 +42,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import ForwardedRead, ShardChange, ShardRead
 from sheepdog.wire.results import Result
 
-ROUND_BYTES_MAX = 8 << 20  # of writes made together, so that what undoes them fits into the journals many times
+ROUND_BYTES_MAX = 8 << 20  # per round, so that its undo records fit into the journals many times
 ROUND_WRITES_MAX = 128
 _COUNT = Struct("<H")
 _PIECE = Struct("<QI")
@@ -52,7 +52,7 @@ Span: TypeAlias = tuple[int, int]  # start, end
 
 
 class Striped:
-    """Moves the strips of erasure-coded objects."""
+    """Reads and writes the shards of erasure-coded objects."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Striped:
         shards: Shards | None,
         start: int = 0,
     ) -> None:
-        """:param start: of this process: a count that has grown since its last one."""
+        """:param start: a number that grows with each start of this sheep."""
         self._state = state
         self._primary = primary
         self._peers = peers
@@ -72,9 +72,9 @@ class Striped:
     # ---- reads
 
     def read(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
-        """``done(SUCCESS, bytes)``. Bytes whose strips are missing are computed by the object's primary.
+        """Calls ``done(SUCCESS, bytes)``. The object's primary computes the bytes whose shards are missing.
 
-        So is what may be out of step: a change that died half-way must not be seen before it is taken back.
+        It also serves reads of a possibly divergent object, so that no client sees a change that is then rolled back.
         """
         if oid in self._primary.unsettled.oids:
             self.read_computed(oid, offset, length, placement, done)
@@ -97,10 +97,10 @@ class Striped:
         self.read_strip(oid, part, placement, read)
 
     def read_computed(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
-        """As ``read``, computed from any strips that suffice: by the primary, in the object's lane.
+        """As ``read``, but the primary computes the bytes from any sufficient shards, in an exclusive change.
 
-        Strips from before and after a change do not fit together, so nothing is computed while one is under way, and
-        one that died half-way is taken back or kept as a whole before.
+        Shards from before and after a change do not fit together. The read therefore waits for running changes, and
+        first rolls back or keeps an interrupted one as a whole.
         """
         if not placement.here:
             if placement.primary_link is None:
@@ -125,7 +125,7 @@ class Striped:
             def tried(result: int, data: Any) -> None:  # Any: as above
                 mender = self._primary.recovery.mender
                 if result == Result.NO_OBJ and mender is not None and oid in mender.no_room:
-                    mender.decode(oid, offset, length, read)  # the shards cannot come to their nodes
+                    mender.decode(oid, offset, length, read)  # the shards' nodes have no space for them
                 else:
                     read(result, data)
 
@@ -138,18 +138,18 @@ class Striped:
             if placement.ring is not self._state.ring:
                 resolved(Result.OLD_NODE_VER)  # another primary may have a change under way, which must not be decided
             elif not self._primary.recovery.must_mend(oid):
-                resolved(0)  # all changes of it are complete, but for those that the lane keeps away
+                resolved(0)  # all earlier changes are complete, and the queue holds back later ones
             else:
                 self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)
 
         self._primary.queues.enter(oid, start, lambda result: done(result, found[0] if found else None))
 
     def read_alone(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
-        """As ``read_computed``, for a caller alone in the lane of an object without a change that is half-way."""
+        """As ``read_computed``, as part of an exclusive change. The object must have no interrupted change."""
         self._read(oid, offset, length, placement, done, compute=True)
 
     def read_strip(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
-        """The bytes of one strip, from wherever its holder is."""
+        """Reads a range of one shard from its node."""
         node = placement.holders[part.index]
         if node == self._state.me.id and self._shards is not None:
             if self.undo.is_half_way(oid):
@@ -167,21 +167,21 @@ class Striped:
     # ---- writes
 
     def write(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """Bytes of an existing object are replaced, and its parity with them. ``MOVED`` as in ``Primary.write``."""
+        """Writes to an existing object, and updates its parity. ``MOVED`` is as in ``Primary.write``."""
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
         if placement.here and self._primary.recovery.must_mend(oid):
             done = self._primary.recovery.hurried(oid, done)
         write = StripeWrite(offset, data, placement, done)
-        # Only the last one: behind another may wait a removal, a creation or a lease, which came before this write.
+        # Only the last round can take the write. Joining an earlier one could overtake a removal, creation or lease.
         last = self._primary.queues.last_waiting(oid)
         if not (isinstance(last, _Round) and last.take(write)):
             round_ = _Round(self, oid, write)
             self._primary.queues.enter(oid, round_, round_.ended)
 
     def write_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """As ``write``, for a caller alone in the lane."""
+        """As ``write``, as part of an exclusive change."""
         end = offset + len(data)
         view = memoryview(data)
 
@@ -191,10 +191,10 @@ class Striped:
         self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end))), done, 0)
 
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
-        """Bytes of an existing object are zeros that need no space. For a caller alone in the lane.
+        """Turns a range of an existing object into zeros that need no space, as part of an exclusive change.
 
-        Whole stripes of zeros are zeros in every strip, parity included. They go first, because the parity of the
-        stripes at the ends may need space.
+        Whole stripes of zeros are zeros in every shard, parity included. They are discarded first, because the parity
+        of the stripes at the ends may need space.
         """
         end = offset + length
         widen = placement.scheme.widen
@@ -214,7 +214,7 @@ class Striped:
             self._write_now(oid, [write], write.placement, partial(self._write_in_turn, oid, writes, done))
 
     def _write_in_parts(self, oid: int, offset: int, data: memoryview, placement: Placement, done: Done) -> None:
-        """What is too much for one round, in several."""
+        """Splits a write that is too large for one round."""
         cuts = _cuts(offset, offset + len(data))
         one = collect(len(cuts) - 1, done)
         for at, stop in pairwise(cuts):
@@ -226,7 +226,7 @@ class Striped:
             if oid in primary.leased and oid not in primary.unsettled.oids:
                 self._write_whole(oid, round_, placement, done)
             else:
-                done(MOVED)  # after a change that failed, the next one would replace the records that take it back
+                done(MOVED)  # after a failed change, the next one would replace the records that roll it back
             return
         recovery = primary.recovery
         if recovery.mender is None or not recovery.must_mend(oid):
@@ -239,11 +239,11 @@ class Striped:
             else:
                 self._write_whole(oid, round_, placement, done)
 
-        # Strips that are missing are computed from strips of the same version, so before one is changed.
+        # Missing shards must be computed from shards of one version, so they are rebuilt before any shard changes.
         recovery.mender.settle(oid, mended)
 
     def _write_whole(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
-        """The parity of the round is that of whole stripes; what of them nobody writes is read before."""
+        """Writes the round as whole stripes, which the parity needs. First reads the parts that no write covers."""
         scheme = placement.scheme
         if len(round_) == 1:
             offset, data = round_[0].offset, round_[0].data
@@ -276,10 +276,10 @@ class Striped:
         one(0, 0, None)
 
     def create_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """The object exists as strips: ``data``, zeros elsewhere. For a caller that is alone in the lane."""
+        """Creates the object's shards from ``data`` and zeros, as part of an exclusive change."""
         reserves = self._primary.preallocates(data)
         if not len(data):
-            data = b"\0"  # there is no stripe of nothing; the one that is written holds zeros, as all the others do
+            data = b"\0"  # a creation needs one stripe, and a stripe of zeros changes nothing
         wide_offset, wide_length = placement.scheme.widen(offset, len(data))
         if (wide_offset, wide_length) != (offset, len(data)):
             padded = bytearray(wide_length)
@@ -299,7 +299,7 @@ class Striped:
         reserves: bool = False,
         changed: list[Span] | None = None,
     ) -> None:
-        """Every holder gets its pieces of the parts, which are whole stripes.
+        """Sends each node its pieces of the parts, which are whole stripes.
 
         :param op: CREATE_AND_WRITE_PEER, which takes one part, or WRITE_PEER.
         :param discards: it is one part, and a piece of zeros needs no space. Without ``changed`` all of it is zeros.
@@ -368,7 +368,7 @@ class StripeWrite(NamedTuple):
 
 
 class _Round:
-    """Writes that are made together. It enters the lane with the first of them, and grows while it waits."""
+    """Writes that are made together. The round enters the queue with the first, and grows while it waits."""
 
     __slots__ = ("_oid", "_size_bytes", "_striped", "_writes")
 
@@ -379,7 +379,7 @@ class _Round:
         self._size_bytes = len(first.data)
 
     def take(self, write: StripeWrite) -> bool:
-        """The write is one of this round, if it fits."""
+        """Adds the write to this round if it fits, and returns whether it did."""
         writes, size_bytes = self._writes, self._size_bytes + len(write.data)
         if (
             write.placement is not writes[0].placement
@@ -422,7 +422,7 @@ class _Segments:
         self._starts = [start for start, _ in self.made]
 
     def fill(self, offset: int, data: Buffer) -> None:
-        """``data`` is at its place; it lies in one segment."""
+        """Copies ``data`` into its segment. It must lie within one."""
         start, buffer = self.made[bisect_right(self._starts, offset) - 1]
         assert isinstance(buffer, bytearray) and offset + len(data) <= start + len(buffer), (offset, len(data), start)
         buffer[offset - start : offset - start + len(data)] = data
@@ -433,7 +433,7 @@ def _span(place: tuple[int, int]) -> tuple[int, int]:
 
 
 def _merged(spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Spans (start, end) that cover the same, in order, without one touching another."""
+    """Sorts the spans (start, end), and merges those that touch or overlap."""
     merged: list[tuple[int, int]] = []
     for start, end in sorted(spans):
         if merged and start <= merged[-1][1]:
@@ -486,7 +486,7 @@ def pack_pieces(pieces: list[tuple[int, Buffer]]) -> bytes:
 
 
 def unpack_pieces(body: Buffer) -> Pieces | None:
-    """The pieces in the body of a STRIP_WRITE; ``None`` when it is none."""
+    """The pieces in the body of a STRIP_WRITE, or ``None`` if it is malformed."""
     view = memoryview(body)
     if len(view) < _COUNT.size:
         return None
@@ -503,7 +503,7 @@ def unpack_pieces(body: Buffer) -> Pieces | None:
 
 
 class _StripedRead:
-    """One read over strips: asks for what the plan names, plans again without the strips that failed."""
+    """One erasure-coded read. It requests the ranges of the scheme's plan, and plans again without failed shards."""
 
     __slots__ = (
         "_bad",
@@ -529,7 +529,7 @@ class _StripedRead:
         *,
         compute: bool,
     ) -> None:
-        """:param compute: the caller is alone in the object's lane; otherwise the primary is asked to compute."""
+        """:param compute: the caller runs an exclusive change. Otherwise the primary is asked to compute."""
         self._striped = striped
         self._compute = compute
         self._oid = oid
@@ -538,7 +538,7 @@ class _StripedRead:
         self._placement = placement
         self._done = done
         self._parts: dict[ShardRange, Buffer] = {}
-        self._bad: dict[int, int] = {}  # strip index -> why
+        self._bad: dict[int, int] = {}  # shard index -> result of the failed read
         self._left = 0
 
     def start(self) -> None:
@@ -563,7 +563,7 @@ class _StripedRead:
         self._arrived(plan)
 
     def without(self, index: int, result: int) -> None:
-        """As ``start``, when the read of that strip has failed already."""
+        """As ``start``, when the read of that shard has already failed."""
         self._bad[index] = result
         self.start()
 

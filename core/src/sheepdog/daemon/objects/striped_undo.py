@@ -1,33 +1,30 @@
-"""The write hole of erasure coding, closed: a change of strips that died half-way is taken back or kept as a whole.
+"""Closes the write hole of erasure coding: an interrupted change is rolled back or kept as a whole.
 
-A change reaches the holders of an object one by one. When it stops in the middle, some strips are new and some are
-old, and a strip that has to be computed from such a mixture is garbage, even where nobody wrote. So every holder
-keeps, for each object, what the bytes of its strip were before the last change, together with the number of that
-change. When the object is settled (``recovery.settle``), and before anything is computed from its strips, the primary
-asks the members for these records:
+A change reaches an object's nodes one by one. If it is interrupted, some shards are new and some are old. A shard that
+is computed from such a mixture is garbage, even in bytes that no client wrote. Each node therefore keeps an *undo
+record* for each object: the bytes of its shard before the last change, and the number of that change. During a resync
+(``recovery.settle``), and before it computes anything from the shards, the primary asks the members for their records:
 
-* every present holder of that change has it whole: it may have been acknowledged, and stays. A holder that does not
-  know the primary of the change is not counted: its memory began later;
-* somebody knows that it is complete: it stays;
-* otherwise nobody was told that it succeeded: those who have it, or a part of it, put the old bytes back.
+* If all present nodes of that change have it completely, it may have been acknowledged, and stays. A node that does not
+  know the change's primary is not counted, because its records began later.
+* If any node knows that the change is complete, it stays.
+* Otherwise it was never acknowledged, and the nodes that have all or part of it restore the old bytes.
 
-While too few of its holders are present to compute anything, a change that all of these have is left undecided: those
-who return may lack it.
+If all present nodes have the change but are too few to compute anything, it stays undecided, because the nodes that
+return may lack it.
 
-A record goes when the next change of the object replaces it, or when it is decided. A number consists of 32 bits
-drawn at random by the primary when it starts, and its own count of changes; with each change it tells below which
-count all are complete (the low-water mark), so a holder that has dropped its record knows that the change was
-complete.
+A record is dropped when the object's next change replaces it, or when its change is decided. A change's number consists
+of 32 bits that the primary draws at random when it starts, and its count of changes. Each change carries the primary's
+low-water mark, so a node that has dropped a record still knows that the change was complete.
 
-Records are in memory, and in a journal of which they are read back after a crash (``small_writes``, ``journal``). That
-a holder has no record of a change means something only if its memory goes back so far: it may have a new disk, or have
-been stopped in order meanwhile. So a primary introduces itself to each holder, once in every epoch, before the first
-change; what it says is in the journal as well, and a holder that has not heard of a primary does not testify against
-its changes.
+Records are in memory, and in a journal from which they are read after a crash (``small_writes``, ``journal``). A
+missing record proves something only if the node's records go back far enough: it may have a new disk, or have been shut
+down cleanly meanwhile. A primary therefore introduces itself to each node once in every epoch, before its first change.
+The journal has the introduction too, and a node without it does not count against that primary's changes.
 
-Which of two records is the later one follows from epoch, start and count of the primary. The counts of two sheep cannot
-be compared. So whenever the order of an object goes to a gateway or back (``leases``), its last change is decided, and
-every holder gives up its record, in its journal too (``hand_over``). To holders a lessee is a primary like any other.
+Records are ordered by the epoch, and by the start and the count of their primary. The counts of two sheep cannot be
+compared. So whenever a write lease is granted or returned (``leases``), the object's last change is decided, and every
+node drops its record, in its journal too (``hand_over``). The nodes treat a lessee like any other primary.
 """
 
 from __future__ import annotations
@@ -69,36 +66,36 @@ logger = logging.getLogger(__name__)
 
 Done: TypeAlias = Callable[[int, Any], None]  # Any: whatever the operation gives
 
-# number, epoch, start of the primary, is the strip whole?; of the number asked for: is its primary known, is it
-# complete?; count of holders
+# The record's number, epoch and primary's start, and whether the shard has the whole change. Then, for the queried
+# number, whether its primary is known and whether it is complete. Last, the number of nodes.
 _STATE = Struct("<QIIBBBB")
-BORROWED = 0  # the start of a lessee: after a crash of all, what the primary changes is later, whatever clocks say
+BORROWED = 0  # a lessee's start: after a crash of all nodes, the primary's changes are later, whatever the clocks say
 STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
 
 
 class StripState(NamedTuple):
-    """What a member says of one object."""
+    """A member's report on its undo record of one object."""
 
     number: int  # of its record, 0 for none
     epoch: int
     start: int
-    whole: bool  # the strip is as after that change
-    knows: bool  # it would have a record of the change that was asked for, had it got it as the last one
-    complete: bool  # the change that was asked for is known to be complete
+    whole: bool  # the shard has all of that change
+    knows: bool  # it knows the queried change's primary, so a missing record is evidence
+    complete: bool  # the queried change is known to be complete
     holders: tuple[NodeId, ...]
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """Grows with each change of one object."""
+        """A sort key that grows with each change of one object."""
         return self.epoch, self.start, self.number & COUNT_MASK
 
     def has(self, last: StripState) -> bool:
-        """The strip is as after the change that ``last`` tells of."""
+        """Whether the shard has all of the change that ``last`` describes."""
         return self.number == last.number and self.whole
 
 
 class StripUndo:
-    """The records of one sheep, and what it asks of others as a primary."""
+    """The undo records of one sheep, and its queries and decisions as a primary."""
 
     def __init__(
         self,
@@ -108,7 +105,7 @@ class StripUndo:
         shards: Shards | None,
         start: int = 0,
     ) -> None:
-        """:param start: of this process: a count that has grown since its last one."""
+        """:param start: a number that grows with each start of this sheep."""
         self._state = state
         self.start = start
         self._unsettled = unsettled
@@ -122,8 +119,10 @@ class StripUndo:
                 logger.warning("interrupted rollbacks cannot be checked: %s", error)
         self._introduced: set[NodeId] = set()  # in this epoch
         self._preparing: dict[int, int] = {}
-        """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
-        anything else happens to its object: whoever sent it has given it up."""
+        """By oid, the numbers of the changes that wait for the disk and have no record yet.
+
+        Any other event for the object cancels such a change, because its sender has given it up.
+        """
         self._corrupt: set[int] = set()  # objects whose last change was refused for a corrupt block
         self._epoch = 0
         state.observe(self._state_changed)
@@ -131,7 +130,7 @@ class StripUndo:
         self._base = random.SystemRandom().getrandbits(31) << 32 | 1 << 63
 
     def _state_changed(self) -> None:
-        """With a new epoch somebody may be there who has forgotten us."""
+        """Repeats the introductions in each epoch, because a node may have restarted and forgotten this primary."""
         if self._state.epoch != self._epoch:
             self._epoch = self._state.epoch
             self._introduced.clear()
@@ -139,15 +138,15 @@ class StripUndo:
     # ---- as primary: numbers
 
     def number(self, sequence: int) -> int:
-        """The number of a change of ours, given its place in our count."""
+        """The number of this sheep's change with that sequence number."""
         return self._base | sequence
 
     def strangers(self, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """Those that may not know us yet."""
+        """The nodes to which this primary has not introduced itself in this epoch."""
         return [node for node in nodes if node not in self._introduced]
 
     def introduce(self, nodes: list[NodeId], done: Callable[[int], None]) -> None:
-        """These know that changes of ours are to come, and will know it after a crash."""
+        """Introduces this primary to the nodes, which record that durably."""
         state = self._state
         epoch = state.epoch
         collected = collect(len(nodes), done)
@@ -167,10 +166,10 @@ class StripUndo:
             else:
                 self._peers.link(node).request(UndoHello(self._base, low_water), epoch, partial(answered, node))
 
-    # ---- as holder
+    # ---- as a node with a shard
 
     def meet(self, base: int, low_water: int, done: Done) -> None:
-        """Changes of a primary are to come: from now on it means something that one of them is not on record here."""
+        """Records a primary's introduction. From now on, a missing record of one of its changes is evidence."""
         self.memory.mark(base >> 32, low_water)
         shards = self._shards
         if shards is not None and (log := shards.store.log) is not None:
@@ -190,7 +189,7 @@ class StripUndo:
         *,
         discards: bool = False,
     ) -> None:
-        """Bytes of a strip are replaced, and can be put back.
+        """Writes to a local shard, and keeps an undo record.
 
         :param pieces: one or more; they do not overlap. A single empty one only puts the change on record.
         :param discards: they are zeros that need no space.
@@ -199,7 +198,7 @@ class StripUndo:
         assert shards is not None, "a sheep with strips has a store"
         state = self._state
         epoch = state.epoch
-        if not number:  # a piece of a strip that is being brought whole
+        if not number:  # a piece of a shard that is being transferred as a whole
             self.forget(key.oid)
             for offset, data in pieces:
                 shards.write_plainly(key, offset, data, done)
@@ -213,10 +212,10 @@ class StripUndo:
 
         def make(before: Pieces, staged: Staged | None) -> None:
             if not self._prepared(key.oid, number) or state.epoch != epoch:
-                # Whether the change is here may have been asked meanwhile, and the answer was no.
+                # A primary may have queried the change meanwhile, and was told that it is not here.
                 stored(Result.OLD_NODE_VER, None, staged)
                 return
-            empty = len(pieces) == 1 and not len(pieces[0][1])  # its read has shown that the strip exists
+            empty = len(pieces) == 1 and not len(pieces[0][1])  # its read has shown that the shard exists
             record = Record(number, epoch, start, key, () if empty else before, holders, exchange=staged)
             self.memory.note(record, low_water)
             change = StripChange(record, low_water, () if staged or empty else pieces, staged, discards)
@@ -241,14 +240,14 @@ class StripUndo:
             shards.stage(key, pieces[0][1], ready)
 
     def _prepared(self, oid: int, number: int) -> bool:
-        """The change waits no more; says whether it is still to be made."""
+        """Ends the change's wait for the disk, and returns whether it should still be made."""
         wanted = self._preparing.get(oid) == number
         if wanted:
             del self._preparing[oid]
         return wanted
 
     def _read_old(self, key: ShardKey, pieces: Pieces, make: Callable[[Pieces, None], None], done: Done) -> None:
-        """``make`` is given what the pieces are now."""
+        """Reads the current bytes of the pieces, and passes them to ``make``."""
         shards = self._shards
         assert shards is not None, "a sheep with strips has a store"
         old: list[Buffer] = [b""] * len(pieces)
@@ -259,8 +258,8 @@ class StripUndo:
             nonlocal worst, corrupt, left
             left -= 1
             if result == Result.EIO:
-                # If the change is made, it is on record all the same: a holder that knows nothing of it would testify
-                # that it was never made.
+                # If the change is made, it needs a record anyway. Without one, this node would report that it was never
+                # made.
                 old[place], corrupt = bytes(pieces[place][1]), True
             elif result:
                 worst = worse(worst, result)
@@ -289,12 +288,12 @@ class StripUndo:
         return self._unsettled.marked(oid)
 
     def forget(self, oid: int) -> None:
-        """The object was made anew, removed or decided upon."""
+        """Drops the object's record, after the object was created again or removed, or its change was decided."""
         self._preparing.pop(oid, None)
         self.memory.drop(oid)
 
     def state_of(self, oid: int, asked: int) -> bytes:
-        """The answer to STRIP_STATE, which stays true: a change that is not on record now is not made."""
+        """The response to STRIP_STATE. It stays true, because a change that has no record yet is cancelled."""
         self._preparing.pop(oid, None)
         if asked:
             self.memory.mark(self._base >> 32, self._unsettled.low_water)
@@ -302,7 +301,7 @@ class StripUndo:
         return _STATE.pack(*state[:-1], len(state.holders)) + b"".join(node.pack() for node in state.holders)
 
     def decide(self, oid: int, number: int, stays: bool, done: Done) -> None:
-        """The change stays, or is taken back here. Any other change of the object of which we have a record stays."""
+        """Keeps or rolls back the change on this node. A record of any other change of the object is kept."""
         shards = self._shards
         record = self.memory.records.get(oid)
         number, stays = decision_for(record, number, stays)
@@ -332,23 +331,23 @@ class StripUndo:
         shards.run(record.key, lambda: put_back(store, record, durable), ended)
 
     def is_half_way(self, oid: int) -> bool:
-        """Whether a rollback has begun or is due here. The strip must not be read: it may be a stale version."""
+        """Whether a rollback has begun or is due here. The shard must not be read, because it may be stale."""
         record = self.memory.records.get(oid)
         return record is not None and not record.whole
 
     # ---- as primary: deciding
 
     def resolve(self, oid: int, need: int, done: Callable[[int], None]) -> None:
-        """No change of the object is half-way any more. For a caller that is alone in the object's lane.
+        """Rolls back or keeps the object's interrupted change, as part of an exclusive change.
 
-        :param need: so many strips give the object.
+        :param need: the number of shards that suffice to compute the object.
         """
         Resolve(self, oid, need, done).start(self.members())
 
     def hand_over(self, oid: int, holders: Iterable[NodeId], done: Callable[[int], None]) -> None:
-        """As ``resolve``, and nobody has a record of the object any more: another sheep may number its changes.
+        """As ``resolve``, and all nodes drop their records of the object, so that another sheep may order it.
 
-        :param holders: all that can have got a change which is not decided; they are present.
+        ``holders`` are all nodes that can have received an undecided change. They must be present.
         """
         Resolve(self, oid, 0, done, clears=True).start(list(holders))
 
@@ -367,15 +366,15 @@ class StripUndo:
 
     @property
     def epoch(self) -> int:
-        """Under which holders are asked and told."""
+        """The epoch that queries and decisions carry."""
         return self._state.epoch
 
     def members(self) -> list[NodeId]:
-        """Whoever may have a record: also a member whose disk is so small by now that it holds nothing."""
+        """All nodes that may have a record, even a member whose disks are now too small to get any object."""
         return [node.id for node in self._state.ring.with_disks]
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, StripState | None], None]) -> None:
-        """What ``node`` has of the object."""
+        """Queries the undo record that ``node`` has of the object."""
         if node == self._state.me.id:
             done(0, _unpack(self.state_of(oid, number)))
             return
@@ -386,7 +385,7 @@ class StripUndo:
         self._peers.link(node).request(UndoQuery(oid, number, STATE_BYTES_MAX), self._state.epoch, answered)
 
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
-        """``node`` does what was decided."""
+        """Sends the decision to ``node``."""
         if node == self._state.me.id:
             self.decide(oid, number, stays, lambda result, _: done(result))
             return
@@ -395,7 +394,7 @@ class StripUndo:
 
 
 def state_in(memory: StripMemory, oid: int, asked: int) -> StripState:
-    """What a node with this memory says of an object, and of the change with the number ``asked``."""
+    """The report of a node with this memory on an object, and on the change with the number ``asked``."""
     knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
     if (record := memory.records.get(oid)) is None:
         return StripState(0, 0, 0, False, knows, complete, ())
@@ -419,7 +418,7 @@ def _unpack(body: Buffer) -> StripState:
 
 
 def put_back(store: LocalStore, record: Record, durable: bool) -> None:
-    """The strip has its old bytes, be it live or set aside meanwhile. On a worker thread."""
+    """Restores the shard's old bytes, whether it is live or has become stale. It runs on a worker thread."""
     key, log = record.key, store.log
 
     def write() -> bool:
@@ -430,10 +429,10 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
             except StoreFull:
                 if any(old):
                     raise
-                store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)  # it was no more
+                store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)  # it had been zeros
         if record.exchange is None or store.put_back(key, record.exchange.old, durable=durable):
             return True
-        # A disk that held it went, or whoever looked after the files. Others have what it is computed from.
+        # The old file's disk was removed, or the file was deleted. The other shards allow a rebuild.
         logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
         return False
 
@@ -452,7 +451,7 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
     if log is not None:
         log.doubt_strip(record)
     _retire_revived(store, (record,))
-    for _ in range(3):  # it may be set aside between two looks
+    for _ in range(3):  # the shard may be marked stale between two checks
         with suppress(ObjectNotFound):
             if not write():
                 store.remove(key)
@@ -463,7 +462,7 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
             write_stale(aside)
             break
         if not store.exists(key):
-            break  # a disk went, and the strip with it
+            break  # the shard's disk was removed
     else:
         raise StoreBusy(f"oid={key.oid:016x} is being moved")
     if log is not None:
@@ -484,7 +483,7 @@ def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:
 
 
 class Members(Protocol):
-    """The nodes that a decision asks and tells: running ones (``StripUndo``), or the directories of stopped ones."""
+    """The nodes that take part in a decision: running ones (``StripUndo``), or the directories of stopped ones."""
 
     @property
     def epoch(self) -> int: ...
@@ -493,14 +492,14 @@ class Members(Protocol):
 
 
 class Resolve:
-    """One decision, made in one epoch: in the next one it may be another sheep's to make."""
+    """The decision on one object's last change. It is bound to one epoch, as the next may have another primary."""
 
     __slots__ = ("_clears", "_done", "_epoch", "_left", "_need", "_oid", "_result", "_states", "_undo")
 
     def __init__(
         self, undo: Members, oid: int, need: int, done: Callable[[int], None], *, clears: bool = False
     ) -> None:
-        """:param clears: all are told, also if none has a record: journals keep some that memory has given up."""
+        """:param clears: tell all nodes, even if none reports a record. A journal may still have one."""
         self._clears = clears
         self._need = need
         self._undo = undo

@@ -1,19 +1,19 @@
-"""Which objects may differ between their holders, as far as this sheep knows.
+"""Tracks the objects whose replicas may differ, as far as this sheep knows.
 
-A change is *settled* when every holder has it. Two parties remember those that are not: the primary, when some holder
-did not answer; and every holder, for changes that it applied and has not yet heard to be complete. A primary numbers
-its changes and tells, with every request, below which number all are complete (the low-water mark); when the
-connection breaks first, or the primary leaves the cluster, the holder marks those objects here.
+A change is complete when all nodes of its object have it. The primary remembers a change that some node did not
+confirm. Each replica node remembers the changes that it has applied until it learns that they are complete. The primary
+numbers its changes, and each request carries its low-water mark, below which all are complete. If the connection breaks
+first, or the primary leaves the cluster, the replica node *marks* those objects as possibly divergent.
 
-For each marked object the holder asks the object's present primary to settle it, which copies the primary's own
-content over the others: what was acknowledged is on every holder, so any holder's content is a right answer, but all
-must give the same one. Until then reads of a marked object go to its primary. A change that some nodes have refused
-for good, as on a full disk, is reported to its client only after all nodes have marked the object (``spread``).
+The node asks the current primary of each marked object to resync it, which copies the primary's content to the other
+nodes. Every node has all acknowledged writes, so any replica is a valid version, but all must return the same one.
+Until then, reads of a marked object go to its primary. If some nodes refuse a change for good, as on a full disk, its
+client gets the error only after all nodes have marked the object (``spread``).
 
-When all holders are killed at once, nobody is left who remembers. So every object of which changes are under way is
-noted on disk as well (``recovery.notes``), and after such an end the noted objects are marked again. Since nobody knows
-yet what the others have noted, the sheep is *cautious* at first: it treats every object as marked, until all members
-have settled what they found.
+If all nodes of an object are killed at once, none remembers. Each object with changes in flight is therefore also noted
+on disk (``recovery.notes``), and the noted objects are marked again after a crash. A restarted sheep does not know the
+others' notes yet, so it is *cautious*: it treats every object as marked, until all members have resynced what they
+found.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from collections.abc import Callable, Iterable, Sequence
 from sheepdog.daemon.requests.connection import AppliedLog
 
 SEQUENCE_MASK = 0xFFFFFFFF
-HALF = 0x80000000  # of two numbers the one less than this behind the other is the older, across the wrap
-LOG_MAX = 1 << 14  # per connection; what does not fit is settled without need
+HALF = 0x80000000  # sequence numbers wrap; the one that is less than this behind the other is older
+LOG_MAX = 1 << 14  # per connection; an entry that does not fit causes a needless resync
 
 
 class Marks:
-    """Where the objects with changes under way are noted, to be found after a crash of all holders; here nowhere."""
+    """Notes the objects with changes in flight, for use after a crash of all their nodes. This base stores nothing."""
 
     def mark(self, oid: int) -> None:
-        """Changes of ``oid`` begin. Called once per object and period; must not block."""
+        """Notes that changes of ``oid`` begin. It is called once per object and period, and must not block."""
 
     def turn(self, active: Iterable[int]) -> None:
-        """A new period begins; changes of ``active`` are still under way."""
+        """Begins a new period. The objects in ``active`` still have changes in flight."""
 
 
 class _EveryObject(dict[int, None]):
@@ -45,7 +45,7 @@ class _EveryObject(dict[int, None]):
 
 
 class Unsettled:
-    """The marks of one sheep."""
+    """The objects that this sheep has marked as possibly divergent, and its changes in flight."""
 
     __slots__ = (
         "_incomplete", "_inflight", "_next", "_noted", "_notes", "failures", "hopeless", "low_water", "oids",
@@ -54,10 +54,10 @@ class Unsettled:
 
     def __init__(self, notes: Marks | None = None) -> None:
         """:param notes: where the objects with changes under way are noted."""
-        self.oids: dict[int, None] = {}  # ordered, so that settling is deterministic
+        self.oids: dict[int, None] = {}  # ordered, so that resyncs are deterministic
         self._next = 1
         self._inflight: dict[int, int] = {}  # in the order of their numbers; with those that ended incomplete
-        self._incomplete: dict[int, list[int]] = {}  # oid -> numbers of changes that ended so; until it is settled
+        self._incomplete: dict[int, list[int]] = {}  # oid -> numbers of its incomplete changes, until its resync
         self._notes = notes if notes is not None else Marks()
         self._noted: set[int] = set()  # in the present period
         self.low_water = 1
@@ -71,7 +71,7 @@ class Unsettled:
         self.spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
         """Has the object's other nodes mark it, and calls back when they have answered. The settler sets this."""
         self.failures: dict[int, int] = {}
-        """How often settling a marked object failed with the present members."""
+        """How often the resync of each marked object has failed with the current members."""
 
     # ---- as primary
 
@@ -85,9 +85,9 @@ class Unsettled:
         return sequence
 
     def end(self, sequence: int, complete: bool) -> None:
-        """The change is over; unless every holder has it, its object is marked."""
+        """Ends the change, and marks its object unless all nodes have made it."""
         if not complete:
-            # The holders go on remembering it as well: should we die before it is settled, nobody else could tell.
+            # The replica nodes must remember it too, in case this sheep dies before the resync.
             oid = self._inflight[sequence]
             self.oids[oid] = None
             self._incomplete.setdefault(oid, []).append(sequence)
@@ -98,19 +98,19 @@ class Unsettled:
 
     @property
     def in_flight(self) -> int:
-        """Changes that are under way, or ended incomplete and are not settled."""
+        """The number of changes that are in flight, or have ended incomplete and await a resync."""
         return len(self._inflight)
 
     def _release(self, oid: int) -> None:
-        """Changes of ``oid`` that ended incomplete are not to be remembered by the holders any more."""
+        """Lets the low-water mark pass the incomplete changes of ``oid``, so that the replica nodes forget them."""
         for sequence in self._incomplete.pop(oid, ()):
             del self._inflight[sequence]
         self.low_water = next(iter(self._inflight), self._next)
 
-    # ---- as holder
+    # ---- as a replica node
 
     def applied(self, log: AppliedLog, sequence: int, oid: int, low_water: int) -> None:
-        """A change comes over the connection that ``log`` belongs to. Called before it is applied."""
+        """Records a change from the connection that ``log`` belongs to. It is called before the change is applied."""
         self.applied_all(log, ((sequence, oid),) if sequence else (), low_water)
 
     def applied_all(self, log: AppliedLog, changes: Sequence[tuple[int, int]], low_water: int) -> None:
@@ -125,7 +125,7 @@ class Unsettled:
             self.abandon((log.popleft(),))
 
     def abandon(self, log: Iterable[tuple[int, int]]) -> None:
-        """The connection is gone: what it had not told to be complete is marked."""
+        """Marks the objects of these log entries, whose completion their connection will not confirm."""
         for _, oid in log:
             self.oids[oid] = None
             self.remarked.add(oid)
@@ -135,7 +135,7 @@ class Unsettled:
         return dict.__contains__(self.oids, oid)
 
     def settled(self, oid: int) -> None:
-        """All holders of ``oid`` have the same content."""
+        """Unmarks ``oid``, because all its nodes have the same content."""
         self.oids.pop(oid, None)
         self.hopeless.discard(oid)
         self.refused.discard(oid)
@@ -145,7 +145,7 @@ class Unsettled:
             self._release(oid)
 
     def forget(self) -> None:
-        """No object is marked any more; there are none (format)."""
+        """Unmarks all objects, because a format has removed them."""
         self.oids = {}
         self.hopeless.clear()
         self.failures.clear()
@@ -153,14 +153,14 @@ class Unsettled:
             self._release(oid)
 
     def postpone(self, oid: int) -> bool:
-        """The object, if it is marked, comes last: one that cannot be settled now does not keep others waiting."""
+        """Moves a marked object to the end after a failed resync, so that it does not delay the others."""
         if self.oids.pop(oid, self) is self:
             return False
         self.oids[oid] = None
         self.failures[oid] = self.failures.get(oid, 0) + 1
         return True
 
-    # ---- over a crash
+    # ---- notes for a crash
 
     @property
     def noted(self) -> int:
@@ -176,12 +176,12 @@ class Unsettled:
         self._notes.mark(oid)
 
     def turn(self, logs: Iterable[AppliedLog]) -> None:
-        """A new period of notes begins: what was noted before the last one is forgotten, unless it is under way.
+        """Begins a new period of notes, which drops those from before the previous period unless they are active.
 
         :param logs: of all connections.
         """
         for oid in [oid for oid in self._incomplete if oid in self.hopeless]:
-            self._release(oid)  # this may take long; our own notes have it
+            self._release(oid)  # its resync may take long, and the local notes keep it
         active = {*self._inflight.values(), *self.oids}
         for log in logs:
             active.update(oid for _, oid in log)
@@ -189,13 +189,13 @@ class Unsettled:
         self._notes.turn(sorted(active))
 
     def be_cautious(self, marked: Iterable[int]) -> None:
-        """Every object counts as marked until ``trust``; ``marked`` are to be settled."""
+        """Treats every object as marked until ``trust``, and marks ``marked`` for a resync."""
         self.oids = _EveryObject(self.oids)
         for oid in marked:
             self.oids[oid] = None
 
     def trust(self) -> None:
-        """Only marked objects may differ."""
+        """Ends the caution, so that only marked objects count as possibly divergent."""
         if self.cautious:
             self.oids = dict(self.oids)
 

@@ -1,4 +1,4 @@
-"""Which shards of an object are right: by checksums where there are any, else by comparing them. Pure."""
+"""Decides without I/O which shards of an object are right: by their checksums, or else by comparing them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Verdict(IntEnum):
-    """What a holder says of a shard of its own."""
+    """The result of a node's check of its own shard."""
 
     MISSING = 0
     UNKNOWN = 1  # some of it has no checksum
@@ -28,7 +28,7 @@ class Verdict(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """A shard as its holder sees it; the digest is of what lies there, right or not."""
+    """A node's report on its shard. The digest is of the stored bytes, even if they are corrupt."""
 
     verdict: Verdict
     digest: bytes = bytes(20)
@@ -36,7 +36,7 @@ class Look:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Of a comparison.
+    """The outcome of comparing an object's shards.
 
     :param damaged: shards that were corrupt, missing or different from the right one.
     :param repaired: how many of them are right now.
@@ -57,10 +57,10 @@ class Outcome:
 
 
 def best_of(looks: Mapping[T, Look], *, by_majority: bool = False) -> bytes | None:
-    """The digest of the right copy; ``None`` when nothing tells.
+    """The digest of the right replica, or ``None`` if that cannot be decided.
 
-    :param by_majority: a majority of copies that are not corrupt wins over a minority whose checksums are right: it was
-        put there on purpose, and somebody asks for what the original does.
+    :param by_majority: a majority of replicas that are not corrupt wins over a minority with right checksums. The
+        minority was then written on purpose, and the operator asks for the original's behavior.
     """
     corrupt = {look.digest for look in looks.values() if look.verdict is Verdict.CORRUPT}
     right = Counter(look.digest for look in looks.values() if look.verdict is Verdict.RIGHT)
@@ -81,16 +81,16 @@ def best_of(looks: Mapping[T, Look], *, by_majority: bool = False) -> bytes | No
 def judge_strips(
     scheme: RedundancyScheme, parts: Mapping[int, Buffer], right: Set[int], count: int
 ) -> dict[int, Buffer] | None:
-    """What must replace the strips that are wrong or missing; ``None`` when nothing tells which are.
+    """The right content of each wrong or missing shard, or ``None`` if it is unclear which are wrong.
 
-    :param parts: the strips that are not known to be wrong, by index.
-    :param right: those of them of which a checksum says that they are right.
-    :param count: how many strips there should be.
+    :param parts: the shards that are not known to be wrong, by index.
+    :param right: the indexes of those whose checksums are right.
+    :param count: how many shards there should be.
     """
     need = scheme.shards_to_read
     checked = {index: parts[index] for index in right}
     if len(right) > need and not _fit(scheme, checked):
-        return None  # each is as it was stored, and still they are of different changes
+        return None  # each matches its checksums, but they are of different changes
     if len(right) >= need:
         base: Mapping[int, Buffer] = checked
     elif len(parts) < need:
@@ -116,7 +116,7 @@ def judge_strips(
 
 
 def _rebuilt(scheme: RedundancyScheme, parts: Mapping[int, Buffer], count: int) -> list[Buffer]:
-    """All strips, computed from the first ones of ``parts`` that suffice."""
+    """All shards, computed from the first sufficient ones of ``parts``."""
     need = scheme.shards_to_read
     known = {index: parts[index] for index in sorted(parts)[:need]}
     data = {index: known[index] if index in known else scheme.rebuild(index, known) for index in range(need)}
