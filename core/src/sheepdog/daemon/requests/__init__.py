@@ -1,6 +1,6 @@
-"""Connections, in both directions, and the way of a request to its handler.
+"""Incoming and outgoing connections, and the dispatch of requests to their handlers.
 
-From outside: ``server.Server``, ``dispatch.Dispatcher`` (the opcode table), ``peers.PeerPool`` and ``fencing.Fences``.
-Handlers see a ``connection.ClientConnection``; whoever asks for changes is a ``client.Client``.
-May use ``runtime`` only.
+Other packages use ``server.Server``, ``dispatch.Dispatcher`` (the opcode table), ``peers.PeerPool`` and
+``fencing.Fences``. Handlers see a ``connection.ClientConnection``, and each source of changes is a ``client.Client``.
+This package may use ``runtime`` only.
 """

@@ -1,10 +1,10 @@
-"""Who may ask for what, where the transport tells who is there.
+"""Access control by role, for connections whose transport identifies the peer.
 
-Each operation has one row in ``LEAST``; what has none is served to nobody who has shown a certificate, so one that is
-added needs a decision. Connections of which nothing is known (``Channel.identity``) never come here.
+Each operation has one row in ``LEAST``. An operation without a row is refused to every peer with a certificate, so a
+new one needs a decision. Connections without an identity (``Channel.identity``) are not checked here.
 
-The decision is made from the header, so the body of a refused request is never stored. What a client may do with its
-volumes is in ``client_access``.
+The decision needs only the header, so the body of a refused request is never stored. ``client_access`` has the rules
+for a client's volumes.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 
 
 class Least(IntEnum):
-    """Who may do it at least; those above may, too."""
+    """The lowest role that may use an operation."""
 
-    CLIENT = 0  # as far as it concerns his volumes
+    CLIENT = 0  # only for its own volumes
     ADMINISTRATOR = 1
     NODE = 2
 
@@ -40,7 +40,7 @@ class Least(IntEnum):
 _RANK = {Role.STRANGER: -1, Role.CLIENT: Least.CLIENT, Role.ADMINISTRATOR: Least.ADMINISTRATOR, Role.NODE: Least.NODE}
 
 STRANGER_REQUESTS_MAX = 16  # then its connection is closed
-JOINING = (0xD0, 0xD1)  # FETCH_STATE and BARRIER of daemon/cluster, which is above this room
+JOINING = (0xD0, 0xD1)  # FETCH_STATE and BARRIER of daemon/cluster, which is a higher layer
 
 LEAST: dict[int, Least] = {
     **dict.fromkeys(
@@ -61,7 +61,7 @@ LEAST: dict[int, Least] = {
             Op.CLUSTER_INFO, Op.ALTER_CLUSTER_COPY, Op.ALTER_VDI_COPY, Op.DECREF_OBJ, Op.REPAIR_REPLICA, Op.OIDS_EXIST,
             Op.VDI_STATE_CHECKPOINT_CTL, Op.INODE_COHERENCE, Op.READ_DEL_VDIS, Op.GET_RECOVERY, Op.SET_RECOVERY,
             Op.SET_VNODES, Op.GET_VNODES,
-            # 'dog vdi check' looks at single copies, and mends them
+            # 'dog vdi check' reads and repairs single replicas
             Op.READ_PEER, Op.CREATE_AND_WRITE_PEER, own.COMPARE, own.SETTLE,
             own.SCRUB, own.VOLUME_ORDER, own.VOLUMES_AWAY, own.VOLUME_HEADERS, own.DRIVER_REPLACE, own.DRIVER_STATUS,
             own.HEALTH, own.ACCESS, own.THIN, own.CHANGED_RANGES, own.VOLUME_SPACE, OPEN_VOLUME,
@@ -89,11 +89,11 @@ class Answering(Protocol):
     @property
     def channel(self) -> Channel: ...
     def reply(self, request: Request, result: int) -> None:
-        """The answer to ``request`` leaves with this pass."""
+        """Sends the response to ``request`` at the end of this pass."""
 
 
 class Gate:
-    """Stands between one connection and the handlers."""
+    """Checks the requests of one connection before they reach the handlers."""
 
     def __init__(
         self, identity: Identity, state: SheepState, inodes: Inodes, handle: Callable[[Any, Request], None]
@@ -103,7 +103,7 @@ class Gate:
         self._handle = handle
         self._permitted = {opcode for opcode, least in LEAST.items() if _RANK[identity.role] >= least}
         self._client = ClientAccess(identity.volumes, state, inodes) if identity.role is Role.CLIENT else None
-        self._told: set[int] = set()  # opcodes of which a refusal is in the log
+        self._told: set[int] = set()  # opcodes whose refusal has been logged
         self._refused = 0
 
     def wants(self, request: Request) -> bool:
@@ -111,7 +111,7 @@ class Gate:
         return request.opcode in self._permitted and (self._client is None or not self._client.refusal(request))
 
     def handle(self, connection: Answering, request: Request) -> None:
-        """The request goes on, or is refused. Never raises."""
+        """Passes the request to its handler, or refuses it. Never raises."""
         if request.opcode not in self._permitted:
             self._refuse(connection, request)
         elif self._client is None:
@@ -132,9 +132,9 @@ class Gate:
     def _refuse(self, connection: Answering, request: Request) -> None:
         opcode, role, channel = request.opcode, self._identity.role, connection.channel
         if role is Role.STRANGER:  # the transport has logged it
-            connection.reply(request, Result.VER_MISMATCH)  # tools of any age have words for that
+            connection.reply(request, Result.VER_MISMATCH)  # tools of every release can report this code
             self._refused += 1
-            # A sheep would pass the answer on to its clients. A broken connection it tries again.
+            # A sheep would pass the refusal on to its clients, but it retries after a broken connection.
             if LEAST.get(opcode) is Least.NODE or self._refused >= STRANGER_REQUESTS_MAX:
                 channel.close()
             return

@@ -1,4 +1,4 @@
-"""Who asks for changes, as far as the data path must know it."""
+"""The state that the data path keeps about a source of changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def client_gone() -> TransportError:
 
 
 class Client:
-    """Whoever asks for changes and may go away: a client's connection, or a volume that a front end has open."""
+    """A source of changes that may disconnect: a client's connection, or a volume that a front end has open."""
 
     __slots__ = ("fenced", "fenced_object", "host", "open", "patient")
 
@@ -33,20 +33,20 @@ class Client:
         self.host = ""
         """Its IP address, which attachments are checked against; empty on the host of this sheep."""
         self.fenced: set[NodeId] = set()
-        """Primaries at which everything that was sent before we came has arrived, or never will."""
+        """The primaries at which all requests sent before this client connected have arrived, or never will."""
         self.fenced_object = 0, 0
         """The oid and the epoch of its last ``Gateway.submit_fence``."""
 
     def is_open(self) -> bool:
-        """Whether it is still there."""
+        """Whether the client is still connected."""
         return self.open
 
     def may_wait(self) -> bool:
-        """Whether a change of it that cannot go on now is to be made later."""
+        """Whether a change of this client that cannot proceed now should be made later."""
         return self.open and self.patient
 
     def is_there(self) -> bool:
-        """Whether it has certainly not gone unseen; ``False``: ask again soon."""
+        """Whether the client is certainly still connected. After ``False``, ask again soon."""
         return True
 
     def may_resume(self) -> bool:
@@ -55,7 +55,7 @@ class Client:
 
 
 class Clients(Client):
-    """Several of one host at once: there as long as one of them is."""
+    """Several clients of one host, which count as connected while any of them is."""
 
     __slots__ = ("_members",)
 

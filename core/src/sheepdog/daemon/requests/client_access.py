@@ -37,7 +37,7 @@ from sheepdog.wire.payloads import VdiRequest, unpack_names
 from sheepdog.wire.results import Result
 
 Verdict: TypeAlias = Callable[[int], None]
-"""Called once: with 0 if the request may go on, otherwise with the result code of its refusal."""
+"""Called once, with 0 if the request may proceed, or else with the result code of its refusal."""
 
 SHOWN_MAX = 1 << 14  # inherited objects that one connection remembers
 ALLOWED, DENIED = 0, int(Result.NOT_PERMITTED)
@@ -63,8 +63,8 @@ class ClientAccess:
         self._read, self._ask_encrypted = inodes
         self._encrypted: dict[int, bool] = {}
         self._headers: dict[int, InodeHeader] = {}  # a size only grows, so a stale one errs on the safe side
-        self._heirs: dict[int, int] = {}  # ancestor -> the client's volume that last showed one of its objects
-        self._shown: dict[int, int] = {}  # inherited object -> the client's volume that showed it
+        self._heirs: dict[int, int] = {}  # ancestor -> the client's volume that last mapped one of its objects
+        self._shown: dict[int, int] = {}  # inherited object -> the client's volume that maps it
 
     # ---- from the header
 
@@ -110,7 +110,7 @@ class ClientAccess:
         return 1 << ((scheme[2] if scheme else 0) or self._state.block_size_shift or BLOCK_SIZE_SHIFT_DEFAULT)
 
     def _fits(self, request: Request) -> bool:
-        """The write lies within a data object, or covers whole entries of the map."""
+        """Whether the write lies within a data object, or covers whole entries of the map."""
         oid, vid = request.oid, vid_of(request.oid)
         begin, end = request.offset, request.offset + request.data_length
         if oid == inode_oid(vid):
@@ -177,7 +177,7 @@ class ClientAccess:
             return False
 
     def _within(self, vid: int, index: int, verdict: Verdict) -> None:
-        """The volume has a flat map with that entry."""
+        """Allows the request if the volume has a flat map with that entry."""
 
         def covers(header: InodeHeader | None) -> bool:
             return header is not None and not header.is_hypervolume and index < header.objects
@@ -193,7 +193,7 @@ class ClientAccess:
             self._read(inode_oid(vid), 0, FIELDS_BYTES, got)
 
     def _inherited(self, oid: int, verdict: Verdict) -> None:
-        """The map of one of the client's volumes or snapshots names this object of an ancestor."""
+        """Allows the read if the map of one of the client's volumes or snapshots names this ancestor's object."""
         if self._own(self._shown.get(oid, 0)):
             verdict(ALLOWED)
             return

@@ -1,9 +1,9 @@
-"""One accepted connection, whoever is at the other end.
+"""One accepted connection, from a client, dog or another sheep.
 
-Clients, dog and other sheep speak the same protocol on the same port. A connection keeps no state but its decoder and
-what is in flight; a malformed stream closes it. A client that has too much in flight, or does not read its replies, is
-not read from until that has drained. Of other sheep any number of requests is taken: it is bounded by what their
-clients may have in flight, and two sheep that waited for each other's answers before they read on would wait for ever.
+All of them speak the same protocol on the same port. A connection keeps no state but its decoder and the requests in
+flight, and a malformed stream closes it. If a client has too much in flight, or does not read its replies, the sheep
+stops reading from it until that has drained. Other sheep may have any number of requests in flight. Their own clients'
+limits bound that number, and two sheep that stopped reading until the other responded would deadlock.
 """
 
 from __future__ import annotations
@@ -47,32 +47,32 @@ _CLIENT_IO = frozenset({Op.READ_OBJ, Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ})
 _EXPECTED = frozenset({Result.NO_OBJ, Result.READONLY, Result.INODE_INVALIDATED})
 
 AppliedLog: TypeAlias = deque[tuple[int, int]]
-"""What another sheep had us apply and has not called complete: (its number of the change, oid), oldest first."""
+"""The applied changes of another sheep that may not be complete: (sequence number, oid), oldest first."""
 
 
 class Watching(Protocol):
-    """Whoever is told of answers while requests are traced."""
+    """A tracer, which is told of each response."""
 
     def replied(self, request: Request, result: int) -> None:
-        """The request is answered."""
+        """Records that the request has been answered."""
 
 
 class Handling(Protocol):
-    """Where requests go."""
+    """What a connection needs of the dispatcher."""
 
     @property
     def tracer(self) -> Watching | None:
-        """Mostly none."""
+        """``None`` unless tracing is on."""
 
     @property
     def short_cut(self) -> Callable[[ClientConnection, memoryview, int, int], int] | None:
-        """Serves what it can before it becomes a request. As ``wire.codec.First``, for each connection."""
+        """The fast path, which serves requests straight from the receive buffer (see ``wire.codec.First``)."""
 
     @property
     def failures(self) -> FailureLog: ...
 
     def handle(self, connection: ClientConnection, request: Request) -> None:
-        """The request is answered, now or later. Never raises."""
+        """Answers the request, now or later. Never raises."""
 
 
 class Accepting(Protocol):
@@ -88,17 +88,17 @@ class Accepting(Protocol):
     def inodes(self) -> Inodes: ...
     @property
     def accepted(self) -> int:
-        """Connections so far, with this one."""
+        """The number of connections so far, including this one."""
 
     def widen(self, connection: ClientConnection) -> None:
-        """The connection of a client receives more at once, unless too many do."""
+        """Gives a client's connection a larger receive buffer, unless too many have one."""
 
     def closed(self, connection: ClientConnection) -> None:
-        """Nothing comes over the connection any more."""
+        """Called when the connection has closed."""
 
 
 def _place(request: Request) -> memoryview | None:
-    """What guests write is only passed on, to other sheep and to the disk."""
+    """A huge-page buffer for the body of a guest's write, which is only passed on to other sheep and the disk."""
     return huge_pages.take(request.data_length) if request.opcode in _WRITES and is_data(request.oid) else None
 
 
@@ -139,7 +139,7 @@ class ClientConnection(Client):
         self.decoder = request_decoder(larger=server.state.object_bytes_max, place=_place, wanted=wanted)
         self.get_buffer = self.decoder.get_buffer
         self._write_now = channel.write_now if type(channel) is TcpChannel else None
-        self._limited = True  # by what is in flight; not for other sheep
+        self._limited = True  # its requests in flight are limited; false for other sheep
         self.applied: AppliedLog = deque()
         self.heard = False  # whether bytes have arrived since ``Fences`` last looked
         self._server = server
@@ -173,9 +173,9 @@ class ClientConnection(Client):
         self._throttle()
 
     def reply(self, request: Request, result: int, variant: bytes = b"", body: Buffer | FileRange = b"") -> None:
-        """The answer to ``request`` leaves with this pass. Called exactly once for each request.
+        """Sends the response to ``request`` at the end of this pass. It is called exactly once for each request.
 
-        :param body: of a file only if the connection ``sends_files``.
+        :param body: a ``FileRange`` only if the connection ``sends_files``.
         """
         self._inflight -= 1
         self._inflight_bytes -= request.data_length
@@ -203,13 +203,13 @@ class ClientConnection(Client):
             self._batcher.defer(self.flush)
 
     def log_failure(self, opcode: int, oid: int, result: int) -> None:
-        """The log says why a read or write of this client has failed."""
+        """Logs why a read or write of this client has failed."""
         level = logging.INFO if result in _EXPECTED else logging.WARNING
         request = f"op={op_name(opcode)} oid={oid:016x}"
         self._server.dispatcher.failures.log(f"client={self.channel.remote}", request, result, describe(result), level)
 
     def _splice(self, body: Buffer) -> bool:
-        """The answers so far have left, and the body without a copy; unless it is in other memory than is for that."""
+        """Sends the queued responses, and then the body without copying it. Returns False if that is not possible."""
         channel = self.channel
         if type(channel) is not TcpChannel or type(memoryview(body).obj) not in huge_pages.KINDS:
             return False
@@ -223,7 +223,7 @@ class ClientConnection(Client):
 
     @property
     def sends_files(self) -> bool:
-        """Nothing stands between us and a socket, no cipher for example."""
+        """Whether the channel is a plain socket, without TLS for example."""
         return type(self.channel) is TcpChannel
 
     def _send_file(self, body: FileRange) -> None:
@@ -237,17 +237,17 @@ class ClientConnection(Client):
         return self.channel.is_there()
 
     def serve_sheep(self) -> None:
-        """Another sheep is at the other end: what it sends is taken at any time, and much of it at once."""
+        """Treats the peer as a sheep, which gets a large receive buffer and no limit on requests in flight."""
         if self._limited:
             self._limited = False
             self.decoder.widen()
 
     def widen(self) -> None:
-        """A client sends more than the usual buffer takes."""
+        """Asks for a larger receive buffer, because the client's requests do not fit into the usual one."""
         self._server.widen(self)
 
     def answer(self, opcode: int, ids: Iterable[int], result: int, last: bool = False) -> None:
-        """As ``reply``, for requests that were served by the short cut: they do not count as in flight.
+        """As ``reply``, for requests on the fast path, which do not count as in flight.
 
         :param last: no other answer is expected in this pass.
         """
@@ -261,7 +261,7 @@ class ClientConnection(Client):
             self.send(answers)
 
     def began(self, length: int) -> None:
-        """A request for so many bytes, which the short cut took, is in flight until ``ended``."""
+        """Counts a request of that length on the fast path as in flight, until ``ended``."""
         self._inflight += 1
         self._inflight_bytes += length
 
@@ -295,7 +295,7 @@ class ClientConnection(Client):
             self._write_now(answers)
 
     def flush(self) -> None:
-        """The answers so far go to the channel."""
+        """Writes the queued responses to the channel."""
         output = self._output
         if output and self.open:
             self._output = []
@@ -318,7 +318,7 @@ class ClientConnection(Client):
         self._throttle()
 
     def end(self) -> None:
-        """The connection ends now: nothing that comes over it, or came and waits, is served any more."""
+        """Aborts the connection. No request from it is served any more, even if it has arrived and is waiting."""
         self.open = False
         self.channel.abort()
 

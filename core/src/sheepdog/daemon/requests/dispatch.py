@@ -1,8 +1,8 @@
-"""From a request to its handler: version, opcode and status gate, then one table lookup.
+"""Passes each request to its handler, after checking its version, its opcode and the cluster's status.
 
-Three kinds of handlers. A *path* handler is the data path: it gets the connection and answers by callback, making no
-task. A *fast* handler answers from memory at once. A *task* handler is ordinary async code of the control plane and
-runs in its own task; at most ``TASKS_MAX`` of them are alive, more wait.
+There are three kinds of handler. A *path* handler is the data path: it gets the connection and answers by callback,
+making no task. A *fast* handler answers from memory at once. A *task* handler is ordinary async code of the control
+plane and runs in its own task; at most ``TASKS_MAX`` of them are alive, more wait.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ class Tracer(Protocol):
     """Watches requests, when it is switched on."""
 
     def run(self, handler: PathHandler, connection: ClientConnection, request: Request) -> None:
-        """``handler(connection, request)``, watched."""
+        """Calls ``handler(connection, request)``, and traces it."""
 
     def replied(self, request: Request, result: int) -> None:
-        """The request is answered."""
+        """Records that the request has been answered."""
 
 
 class Dispatcher:
@@ -86,7 +86,7 @@ class Dispatcher:
 
     @property
     def tasks_waiting(self) -> int:
-        """Control requests that begin when others have ended."""
+        """The number of control requests that wait for others to end."""
         return len(self._waiting)
 
     def path(self, opcode: int, handler: PathHandler, *, force: bool | None = None) -> None:
@@ -97,7 +97,7 @@ class Dispatcher:
             self._force[opcode] = force
 
     def cut_short(self, short_cut: ShortCut) -> None:
-        """``short_cut`` sees the bytes of each later connection before they become requests."""
+        """Installs the fast path, which sees the bytes of each later connection before they become requests."""
         assert self.short_cut is None, "there is one short cut"
         self.short_cut = short_cut
 
@@ -141,7 +141,7 @@ class Dispatcher:
     def task(self, opcode: int, handler: TaskHandler, *, force: bool | None = None, unlimited: bool = False) -> None:
         """``await handler(request)`` answers ``opcode`` from a task of its own.
 
-        :param unlimited: never waits for others to end: what other sheep ask while our tasks wait for them.
+        :param unlimited: exempt from ``TASKS_MAX``, for requests that other sheep send while our tasks wait for them.
         """
 
         def run(connection: ClientConnection, request: Request) -> None:
@@ -184,11 +184,11 @@ class Dispatcher:
 
     @staticmethod
     def failed(opcode: int, error: Exception) -> Response:
-        """The answer to a request whose handler raised that."""
+        """The response to a request whose handler raised ``error``."""
         return Response(failure_result(error, f"opcode=0x{opcode:02x}"))
 
     def handle(self, connection: ClientConnection, request: Request) -> None:
-        """The request is answered, now or later. Never raises."""
+        """Answers the request, now or later. Never raises."""
         opcode = request.opcode
         if opcode >= 0x80:
             if request.proto != SHEEP_PROTO_VER:
@@ -204,7 +204,7 @@ class Dispatcher:
         status = self.state.status
         if status is not ClusterStatus.OK:
             if status is ClusterStatus.KILLED and opcode in _OBJECT_IO:
-                return  # this sheep ends in a moment: a client resends elsewhere what its connection took along
+                return  # this sheep is about to stop, and the client then resends the request elsewhere
             refused = self._gate(opcode, status)
             if refused:
                 connection.reply(request, refused)
@@ -227,8 +227,8 @@ class Dispatcher:
         if self._force[opcode]:
             return 0
         if opcode in OBJECT_OPERATIONS and (self.state.has_served or self.state.joining):
-            # Our session was lost, or we have only just started and a client sends again what it had sent before: the
-            # gateway keeps the request until we are a member.
+            # This sheep has lost its session, or has just started and a client resends its earlier requests. The
+            # gateway keeps the request until the sheep is a member.
             return 0
         return Result.WAIT_FOR_JOIN if self.state.formatted else Result.WAIT_FOR_FORMAT
 

@@ -21,7 +21,7 @@ class FailureLog:
         self._seen: dict[tuple[str, int], tuple[float, int]] = {}  # -> when it was logged, repeats since
 
     def log(self, client: str, request: str, result: int, cause: str, level: int = logging.WARNING) -> None:
-        """``request`` of ``client`` has failed for good."""
+        """Logs that ``request`` of ``client`` has failed for good."""
         key, now = (client, result), self._now()
         logged, repeats = self._seen.pop(key, (-math.inf, 0))
         if now - logged < REPEAT_S:

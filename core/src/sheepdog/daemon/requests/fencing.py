@@ -1,28 +1,28 @@
-"""Keeps what a vanished client had under way from being applied after what it does elsewhere.
+"""Keeps the delayed requests of a disconnected client from being applied after its later ones.
 
-A guest whose gateway does not answer gives up and goes on through another sheep. What it had sent to the first one may
-or may not be applied; but not after a later change was acknowledged through the second. The first gateway drops what
-waits there as soon as it sees that its client has gone. What it had forwarded already may be anywhere between the two
-sheep, though, for as long as the network holds it back, and the epoch need not change meanwhile. Only the primary can
-make sure that it is never applied, for the primary alone decides when it reads no more from a connection:
+A guest whose gateway does not respond gives up and continues through another sheep. What it had sent to the first
+gateway may or may not be applied, but never after the second has acknowledged a later change. The first gateway drops
+the waiting requests as soon as it sees that the client has gone. But the network can delay those that it has already
+forwarded for any time, even within one epoch. Only the primary can make sure that they are never applied, because it
+decides when it stops reading from a connection:
 
-* A sheep says who it is with the first request of each connection to another sheep (HELLO), and sends nothing else
-  before that was answered. A new connection ends the older ones of the same sheep at the other side. So what the
-  network still holds of an older connection is dead before anything comes over the new one.
-* Before the first change that comes over a client's connection goes to a primary, the gateway has that primary make a
-  *fence*: from every sheep that is connected to it, it asks for a mark over that connection. What arrives before the
-  mark is in its lane already and is applied before the new client's changes; a connection that is silent for
-  ``FENCE_S`` instead is ended, so that what is under way on it will not arrive. One that still delivers data gets up to
-  ``FENCE_S_MAX``: on a slow link the mark waits behind large writes, which would otherwise start again for each fence.
+* A sheep identifies itself with the first request on each connection to another sheep (HELLO), and sends nothing else
+  until it has the response. The receiver then closes the older connections of the same sheep. So nothing from an older
+  connection can be applied after a request on the new one.
+* Before the gateway sends a client's first change to a primary, it has that primary make a *fence*. The primary asks
+  every connected sheep to send a *mark* over its connection. What arrives before the mark is already in its object's
+  queue, and is applied before the new client's changes. A connection that is silent for ``FENCE_S`` is closed instead,
+  so that its delayed requests never arrive. One that still delivers data gets up to ``FENCE_S_MAX``: on a slow link the
+  mark waits behind large writes, which would otherwise start again for each fence.
 
 That orders the changes of one object. A discard also frees objects through the block map, whose primary may be another
 sheep. ``Gateway.submit_fence`` orders such a change before the later writes to the object.
 
-A fence costs one round trip and holds for the life of the client's connection. Several that are asked for at once share
-a round. In the usual case nothing is ended and no clock matters.
+A fence costs one round trip and holds for the life of the client's connection. Fences that are requested together share
+a round. Usually no connection is closed, and no timeout matters.
 
-What was refused a gateway tries again only for a client that its host has confirmed within the last seconds
-(``Channel.is_there``): whoever could not reach a gateway that was cut off may be gone without its knowing.
+A gateway retries a refused change only if the client's host has confirmed the connection within the last seconds
+(``Channel.is_there``). While a gateway is cut off, its client may leave unnoticed.
 
 Limit: a client that has connections to two gateways at the same time must not send the same range over both.
 """
@@ -50,10 +50,10 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-FENCE_S = 2.0  # until a connection that brings nothing is ended
-FENCE_S_MAX = 20.0  # until one that brings no mark is; less than a gateway waits for the answer (``peers.ANSWER_S``)
+FENCE_S = 2.0  # until a silent connection is closed
+FENCE_S_MAX = 20.0  # until one without a mark is closed; less than a gateway waits (``peers.ANSWER_S``)
 FENCES_MAX = 0xFFFFFFFF
-_NODE = Struct("<16sHxxI")  # who speaks; number of the fence
+_NODE = Struct("<16sHxxI")  # the sender's address and port; the number of the fence
 
 Done: TypeAlias = Callable[[int], None]
 
@@ -94,7 +94,7 @@ class Fences:
     # ---- as a gateway
 
     def ask(self, client: Client, primary: NodeId, done: Done) -> None:
-        """``done(0)`` once what was sent to ``primary`` before cannot be applied after what ``client`` sends now.
+        """Calls ``done(0)`` once no earlier request to ``primary`` can be applied after what ``client`` sends now.
 
         ``client.fenced`` has the primary then. Any other result can be retried.
         """
@@ -112,7 +112,7 @@ class Fences:
 
     def _made(self, client: Client, primary: NodeId, result: int) -> None:
         if result == Result.INVALID_PARMS:
-            result = 0  # a sheep that knows no fences, while a cluster is brought to a newer version node by node
+            result = 0  # an older release without fences, during a rolling upgrade
         if not result:
             client.fenced.add(primary)
         for done in self._waiting.pop((client, primary)):
@@ -135,7 +135,7 @@ class Fences:
         return None if node is None else self._member(node)
 
     def closed(self, connection: ClientConnection) -> None:
-        """Nothing comes over the connection any more."""
+        """Forgets a connection that has closed."""
         if self.incoming.pop(connection, None) is not None:
             self._left.pop(connection, None)
             self._advance()
@@ -148,7 +148,7 @@ class Fences:
     # ---- as a primary
 
     def make(self, done: Done) -> None:
-        """``done(0)`` once everything that other sheep sent to us before now has arrived, or never will."""
+        """Calls ``done(0)`` once all requests that other sheep have sent here so far have arrived, or never will."""
         self._next.append(done)
         if not self._callers:
             self._begin()
@@ -181,11 +181,11 @@ class Fences:
 
     def _asked(self, number: int, connection: ClientConnection, response: Response) -> None:
         if response.result and number == self._number and (mark := self._left.get(connection)):
-            mark.asked = False  # it has not heard: asked again with the next tick
-            mark.latest = mark.deadline  # its data says nothing about a mark
+            mark.asked = False  # the request has failed, so the next tick repeats it
+            mark.latest = mark.deadline  # arriving data no longer extends the deadline
 
     def _mark_asked(self, connection: ClientConnection, request: Request) -> None:
-        """A primary wants to hear of us over the connection that our changes come by."""
+        """Sends the mark that a primary asks for, over the connection that carries this sheep's changes."""
         address, port, number = _NODE.unpack_from(request.variant or b"")
         member = self._member(NodeId(address, port))
         if member is None:
@@ -196,7 +196,7 @@ class Fences:
         connection.reply(request, 0)
 
     def marked(self, connection: ClientConnection, request: Request) -> None:
-        """Everything that was sent over this connection before the mark has been served, or refused."""
+        """Records a mark. All earlier requests on this connection have been served or refused."""
         _, _, number = _NODE.unpack_from(request.variant or b"")
         connection.reply(request, 0)
         if number == self._number:
@@ -213,7 +213,7 @@ class Fences:
 
     @property
     def busy(self) -> bool:
-        """Some mark has not come yet."""
+        """Whether a mark is still awaited."""
         return bool(self._left)
 
     def tick(self, now: float) -> None:
@@ -232,4 +232,4 @@ class Fences:
 
 
 def _ignore(_: object) -> None:
-    """Whether the mark arrived is seen at the other side."""
+    """Ignores the response, because the primary itself sees whether the mark has arrived."""

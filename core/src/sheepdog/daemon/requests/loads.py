@@ -1,7 +1,8 @@
-"""How much clients ask of each volume, and how long they wait for it.
+"""Counts the requests of clients to each volume, and their latencies.
 
-A request costs about half a microsecond. There is one record for each *name*, so that the numbers of a volume go on
-when a snapshot gives it another vid. Memory is bounded, however many volumes there are: see ``VOLUMES_MAX``.
+Counting costs about half a microsecond for each request. There is one record for each *name*, so that a volume's
+counters continue when a snapshot gives it another vid. Memory is bounded, however many volumes there are: see
+``VOLUMES_MAX``.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from typing import Any, Final, TypeAlias
 
 from sheepdog.contracts.measurements import Durations, Load
 
-VOLUMES_MAX: Final = 256  # that have numbers of their own
-VIDS_MAX: Final = 4096  # of which is remembered whose numbers they change
-IDLE_S: Final = 600.0  # after which a volume gives its place to another one
+VOLUMES_MAX: Final = 256  # volumes that have their own counters
+VIDS_MAX: Final = 4096  # vids whose counters are cached
+IDLE_S: Final = 600.0  # after which an idle volume may lose its counters to another
 POWERS: Final = 64  # 2**63 microseconds are more than anything takes
-SHOWN: Final = 27  # up to 67 s; what took longer counts as the last of these
+SHOWN: Final = 27  # buckets, up to 67 s; longer requests count in the last one
 
 READ, WRITE, DISCARD = range(3)
 KINDS: Final = ("read", "write", "discard")
@@ -33,12 +34,12 @@ class Times:
         self.seconds = 0.0
 
     def add(self, took_s: float) -> None:
-        """One more."""
+        """Counts one duration."""
         self.seconds += took_s
         self.counts[int(took_s * 1e6).bit_length()] += 1
 
     def durations(self) -> Durations:
-        """As they are now."""
+        """A copy of the current counts."""
         counts = self.counts
         return Durations((*counts[: SHOWN - 1], sum(counts[SHOWN - 1 :])), self.seconds)
 
@@ -64,14 +65,14 @@ class _Record(Times):
 
 
 class _Volume:
-    """One name."""
+    """The counters of one volume name."""
 
     __slots__ = ("records", "since", "total")
 
     def __init__(self, now: float) -> None:
         self.records = tuple(_Record() for _ in KINDS)
-        self.total = 0  # requests when it was last looked at
-        self.since = now  # when that was another number
+        self.total = 0  # the number of requests at the last check
+        self.since = now  # when a check last found that number changed
 
     def loads(self) -> dict[str, Load]:
         return {
@@ -82,7 +83,7 @@ class _Volume:
 
 
 class Loads:
-    """Of one sheep."""
+    """The request counters of one sheep."""
 
     def __init__(self, now: Callable[[], float], name_of: Callable[[int], bytes]) -> None:
         """
@@ -93,13 +94,13 @@ class Loads:
         self._name_of = name_of
         self._volumes: dict[bytes, _Volume] = {}
         self._others = _Volume(now())
-        self._past = _Volume(now())  # of volumes that lost their place
+        self._past = _Volume(now())  # the sum of the volumes that have lost their counters
         self._by_vid: dict[int, tuple[_Record, ...]] = {}
         self.count, self.seconds = 0, 0.0
-        """Of all requests."""
+        """The number and the total duration of all requests."""
 
     def timed(self, kind: int, vid: int, length: int, done: Done) -> Done:
-        """``done``, which is called once the request is answered, and then counts it."""
+        """Wraps ``done`` so that the request is counted when it ends."""
         now = self._now
         began = now()
 
@@ -130,9 +131,9 @@ class Loads:
         return volume.records
 
     def look(self) -> tuple[dict[str, Load], dict[bytes, Mapping[str, Load]]]:
-        """All together, and by volume; under the empty name those that have no place of their own."""
+        """The total load, and that of each volume. Volumes without their own counters are under the empty name."""
         self._make_room()
-        self._by_vid.clear()  # a number may have gone to another name, and a place may be free now
+        self._by_vid.clear()  # a vid may have another name by now, or counters may be free
         found: dict[bytes, Mapping[str, Load]] = {name: volume.loads() for name, volume in self._volumes.items()}
         others = self._others.loads()
         if others:
@@ -140,7 +141,7 @@ class Loads:
         return self.total(), found
 
     def total(self) -> dict[str, Load]:
-        """All together."""
+        """The load of all volumes together."""
         total = _Volume(0.0)
         for volume in (*self._volumes.values(), self._others, self._past):
             for record, other in zip(total.records, volume.records, strict=True):

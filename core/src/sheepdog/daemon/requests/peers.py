@@ -33,12 +33,12 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 CONNECT_S = 5.0
-SECOND_CONNECT_S = 2.0  # over the second network, while there is the main address to go to
-FOR_EVER = float("inf")  # instead of the time since when an answer is awaited
+SECOND_CONNECT_S = 2.0  # for the second network, before falling back to the main address
+FOR_EVER = float("inf")  # as the start of a wait: it never times out
 ANSWER_S = 30.0  # a peer that answers nothing for so long loses the connection
 TRACED = 0x80000000  # ids from here on say to which trace a request belongs (``spans``)
 COMMON = 0x40000000  # ids from here on are of requests that several nodes get alike
-ID_MAX = COMMON - 1  # of other requests; then they begin again
+ID_MAX = COMMON - 1  # of other requests, whose ids then wrap
 RETRY_S = 0.2  # between attempts to reach a node that refused
 
 _RESPONSE = response_fields("id", "data_length", "result")
@@ -50,7 +50,7 @@ class Trace(Protocol):
     """A request that is followed over several sheep."""
 
     def hop(self, node: NodeId, opcode: int, taken: Container[int], done: Answer) -> tuple[int, Answer] | None:
-        """The id of a request that this one makes to another sheep, and who is told of the answer.
+        """The id and the callback for a request to another sheep that this one causes.
 
         :param taken: ids that are in use.
         """
@@ -80,7 +80,7 @@ class PeerLink:
         self._attempt: anyio.CancelScope | None = None  # to connect
         self._forgotten = False
         self._failed_at = -RETRY_S
-        self._ring: Ring | None = None  # for which ``_in_ring`` was found out
+        self._ring: Ring | None = None  # the ring for which ``_in_ring`` is valid
         self._in_ring = True
         self._next_id = 1
         self._ready = False  # the other side has answered our hello
@@ -197,7 +197,7 @@ class PeerLink:
                 if not self._forgotten and await self._try_addresses() and self._channel is not None:
                     return
             self._failed_at = self._pool.clock.monotonic()
-            self._connecting = False  # first: who is told of the failure may try again at once
+            self._connecting = False  # first, because a callback may retry at once
             self._lost(Response(Result.NETWORK_ERROR))
         finally:
             self._connecting, self._attempt = False, None
@@ -232,7 +232,7 @@ class PeerLink:
         return self
 
     def _greeted(self) -> None:
-        """The other side knows whose connection this is: what waited for it leaves."""
+        """Sends the requests that waited for the response to HELLO."""
         self._ready = True
         held, self._held = self._held, []
         with self._pool.batcher:
@@ -266,7 +266,7 @@ class PeerLink:
                 if entry is not None:
                     entry[0](response)
                 elif not self._ready:
-                    self._greeted()  # whatever the answer was: a sheep that knows no hello needs none
+                    self._greeted()  # any response will do: a release without HELLO needs none
         finally:
             batcher.end()
 
@@ -303,19 +303,19 @@ class PeerLink:
                 done(response)
 
     def forget(self) -> None:
-        """The node is no member any more. Requests fail now, also those that still wait for a connection."""
+        """Drops a node that is no longer a member. Its requests fail, even those that wait for a connection."""
         self._forgotten = True
         if self._attempt is not None:
             self._attempt.cancel()
         self.abort()
 
     def abort(self) -> None:
-        """The connection ends now; what waits on it is answered with NETWORK_ERROR."""
+        """Closes the connection now. Its pending requests end with NETWORK_ERROR."""
         if self._channel is not None:
             self._channel.abort()
 
     def excuse(self) -> None:
-        """The silence so far does not count against the node."""
+        """Does not count the silence so far against the node."""
         self.silent_since = FOR_EVER
 
     def longest_wait_s(self, now: float) -> float:
@@ -337,7 +337,7 @@ class PeerLink:
 
 
 def _after_splice(spliced: Spliced, done: Answer, response: Response) -> None:
-    """Whoever is told may change the body, or free it."""
+    """Ends the splice before calling ``done``, which may change or free the body."""
     if response.result == Result.NETWORK_ERROR:
         spliced.abandon()
     else:
@@ -372,7 +372,7 @@ class PeerPool:
         self.hello = hello
         self.now = clock.monotonic()  # of the last tick: exact enough for deadlines
         self.trace: Trace | None = None
-        """What is sent now belongs to it."""
+        """The trace to which the requests that are sent now belong."""
         self._links: dict[NodeId, PeerLink] = {}
         self._next_common = COMMON
         self.latencies = Latencies(clock.monotonic)
@@ -395,7 +395,7 @@ class PeerPool:
 
         Over open connections a batch of small messages is encoded once, with ids that are valid on all of them.
 
-        :param at_once: a node that has nothing else of ours to do gets the batch before the end of the pass.
+        :param at_once: a node without pending requests gets the batch before the end of the pass.
         """
         id_ = self._next_common if self._next_common + len(batch) <= TRACED else COMMON
         pending: dict[int, tuple[Answer, float, bool]] = {}
@@ -446,7 +446,7 @@ class PeerPool:
         return response
 
     async def answer_to(self, send: Callable[[Answer], None]) -> Response:
-        """What ``done`` is given of the request that ``send(done)`` makes; NETWORK_ERROR when no answer came."""
+        """Awaits the response to the request that ``send(done)`` makes. It is NETWORK_ERROR if none came."""
         event = anyio.Event()
         answers: list[Response] = []
 
@@ -460,7 +460,7 @@ class PeerPool:
         return answers[0]
 
     def tick(self) -> None:
-        """Once in a while: deadlines, and connections to nodes that are gone."""
+        """Checks the deadlines of all links, and updates the latencies."""
         self.now = self.clock.monotonic()
         for link in list(self._links.values()):
             link.check(self.now)
@@ -468,7 +468,7 @@ class PeerPool:
 
     @property
     def waiting(self) -> bool:
-        """Some node is silent."""
+        """Whether some node is silent."""
         return any(link.silent_since != FOR_EVER for link in self._links.values())
 
     def longest_wait_s(self) -> float:
@@ -476,7 +476,7 @@ class PeerPool:
         return max((link.longest_wait_s(self.now) for link in self._links.values()), default=0.0)
 
     def forget(self, members: set[NodeId]) -> None:
-        """Connections to nodes that are no members any more are dropped; what waits there is answered."""
+        """Drops the connections to nodes that are no longer members, and fails their requests."""
         for node in [node for node in self._links if node not in members]:
             self._links.pop(node).forget()
         self.latencies.keep(members)

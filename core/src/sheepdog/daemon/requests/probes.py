@@ -27,7 +27,7 @@ PADDING = bytes(16 << 10)
 
 
 class Contact(NamedTuple):
-    """What a sheep answers that was asked to probe us.
+    """The response of a sheep that was asked to probe this one.
 
     ``reaches_us``: its probe arrived. ``members``: of the cluster in which it serves; none if it does not serve.
     ``excluded``: as in ``SheepState``.

@@ -1,4 +1,4 @@
-"""The listening side: makes connections out of channels, and knows them all."""
+"""The listening side, which creates a connection for each accepted channel and keeps track of them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Server:
         self, dispatcher: Dispatcher, batcher: Batcher, abandoned: Callable[[AppliedLog], None], inodes: Inodes
     ) -> None:
         """
-        :param abandoned: told what another sheep's connection had applied when it broke.
+        :param abandoned: gets the log of applied changes when another sheep's connection breaks.
         :param inodes: for the access check, which looks at the inodes of a client's volumes.
         """
         self.inodes = inodes
@@ -41,13 +41,13 @@ class Server:
         return connection
 
     def widen(self, connection: ClientConnection) -> None:
-        """The connection of a client receives more at once, unless too many do."""
+        """Gives a client's connection a larger receive buffer, unless too many have one."""
         if len(self._wide) < WIDE_MAX:
             self._wide.add(connection)
             connection.decoder.widen()
 
     def closed(self, connection: ClientConnection) -> None:
-        """Nothing comes over the connection any more."""
+        """Forgets a connection that has closed, and tells the listeners."""
         with self.batcher:
             self.connections.discard(connection)
             self._wide.discard(connection)
@@ -57,6 +57,6 @@ class Server:
                 self._abandoned(connection.applied)
 
     def close(self) -> None:
-        """Every connection ends after what it has queued."""
+        """Closes every connection after it has sent its queued output."""
         for connection in list(self.connections):
             connection.channel.close()

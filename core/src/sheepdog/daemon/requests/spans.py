@@ -1,15 +1,15 @@
-"""Follows some requests across sheep, for front ends that hand them to a system for traces (``contracts.traces``).
+"""Traces a sample of requests across sheep, for front ends that export traces (``contracts.traces``).
 
-The others must learn which request belongs to which trace, and nobody may be sent what an older sheep does not
-understand. So it stands in the id of the request, which is the sender's to choose and means nothing to whoever answers:
-ids of ordinary requests between sheep stay below ``TRACED``; above it they are the number of a trace and that of a hop
-in it. From these both sides derive the same ids for the trace and for the sender's span.
+The other sheep must learn which trace a request belongs to, in a form that older releases accept. So the trace is
+encoded in the request's id, which the sender chooses and the receiver only returns. Ordinary requests between sheep
+have ids below ``TRACED``. Higher ids contain the number of a trace and that of a hop in it. From these, both sides
+derive the same ids for the trace and for the sender's span.
 
-What a request causes is known by who is running: ``PeerPool.trace`` is set while a followed request is handled, and
-while the answers are handled that it gets from other sheep. A change that waits for its turn, or is tried again,
-loses it: the trace then ends with the span that waited.
+``PeerPool.trace`` is set while a traced request is handled, and while the responses from other sheep are. All requests
+that are sent meanwhile belong to the trace. A change that waits in a queue or is retried loses its trace, which then
+ends with the span that waited.
 
-While nobody wants traces a request costs a look at an attribute that is ``None``, and so does one to another sheep.
+While tracing is off, each request costs one test of an attribute for ``None``, and so does each one to another sheep.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import op_name
 from sheepdog.wire.results import describe
 
-# TRACED, 4 bits of the minute in which the trace began, 23 by chance, 4 for the hop
+# An id has TRACED, 4 bits of the minute in which the trace began, 23 random bits, and 4 for the hop.
 HOPS: Final = 16
 CHANCE: Final = 1 << 23
 MINUTES: Final = 16
@@ -46,7 +46,7 @@ Attributes: TypeAlias = Mapping[str, str | int]
 
 
 class Traced:
-    """A followed request in this sheep: its span, which what it causes belongs to."""
+    """The span of a traced request on this sheep. It is the parent of the requests that this one causes."""
 
     __slots__ = ("_attributes", "_began", "_name", "_number", "_parent", "_spans", "span_id", "trace_id")
 
@@ -63,7 +63,7 @@ class Traced:
         self.span_id = spans.new_id()
 
     def ended(self, failure: str) -> None:
-        """The request is answered.
+        """Ends the span, because the request has been answered.
 
         :param failure: what went wrong, in a word; empty if nothing did.
         """
@@ -93,16 +93,16 @@ class Traced:
 
 
 def hop_id(trace_id: int, sender: NodeId, receiver: NodeId, opcode: int, hop: int) -> int:
-    """The span of ``sender``, who waits for an answer of ``receiver``, as both know it."""
+    """The id of the span in which ``sender`` waits for ``receiver``. Both compute the same value."""
     data = _HOP.pack(trace_id.to_bytes(16, "little"), opcode, hop) + f"{sender.text} {receiver.text}".encode()
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "little") or 1
 
 
 @dataclass(eq=False, repr=False)
 class Spans:
-    """Of one sheep. While traces are wanted it stands between the dispatcher and its handlers.
+    """The spans of one sheep. While tracing is on, it runs between the dispatcher and its handlers.
 
-    :param _senders: whose connections those of other sheep are.
+    :param _senders: the node at the other end of each connection from another sheep.
     """
 
     _state: SheepState
@@ -114,9 +114,9 @@ class Spans:
     def __post_init__(self) -> None:
         self._told: Told | None = None
         self._every = 1
-        self._left = 0  # requests of clients that are not followed before the next one that is
+        self._left = 0  # client requests to skip before the next traced one
         self._open: dict[int, tuple[Request, Traced]] = {}  # by id(request)
-        self._hops: dict[int, int] = {}  # that each of the newest traces has had from here
+        self._hops: dict[int, int] = {}  # the number of hops from this sheep, for each recent trace
 
     def follow(self, every: int, told: Told | None) -> None:
         """See ``contracts.traces.Trace``."""
@@ -138,11 +138,11 @@ class Spans:
         return self._clock.time()
 
     def new_id(self) -> int:
-        """Of a span."""
+        """A new span id."""
         return self._random.getrandbits(64) or 1
 
     def next_hop(self, number: int) -> int:
-        """The next one of that trace from this sheep, which may work for it several times; ``HOPS``: it had enough."""
+        """The number of this sheep's next hop in that trace, or ``HOPS`` if the numbers are used up."""
         hop = self._hops.get(number, 0)
         if hop < HOPS:
             self._hops[number] = hop + 1
@@ -154,24 +154,24 @@ class Spans:
         data = _TRACE.pack(self._state.ctime, minute, chance)
         return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
 
-    # ---- what begins
+    # ---- starting traces
 
     def due(self) -> bool:
-        """It is the turn of the request that a client has just made: it is to be followed (``begin``)."""
+        """Whether the request that a client has just made should be traced (``begin``)."""
         if self._left > 0 or self._told is None:
             self._left -= 1
             return False
-        self._left = self._random.randrange(2 * self._every - 1)  # by chance, so that no rhythm of a guest is hit
+        self._left = self._random.randrange(2 * self._every - 1)  # random, so that it misses a guest's rhythms
         return True
 
     def begin(self, name: str, attributes: Attributes) -> Traced:
-        """A request of a client is followed from now on."""
+        """Starts the trace of a client's request."""
         minute, chance = int(self.now() // 60), self._random.randrange(CHANCE)
         number = minute % MINUTES * CHANCE | chance
         return Traced(self, number, self._trace_id(minute, chance), 0, name, attributes)
 
     def _caused(self, connection: ClientConnection, request: Request) -> Traced:
-        """A request that another sheep makes for one that it follows."""
+        """The span of a request that another sheep has sent as part of its trace."""
         number, hop = (request.id & ~TRACED) >> 4, request.id % HOPS
         now = int(self.now() // 60)
         minute = now + (number // CHANCE - now + MINUTES // 2) % MINUTES - MINUTES // 2
@@ -182,7 +182,7 @@ class Spans:
 
     @contextmanager
     def within(self, traced: Traced) -> Iterator[None]:
-        """What is sent to other sheep in the block belongs to the request."""
+        """Makes the requests that the block sends to other sheep part of this trace."""
         before, self._peers.trace = self._peers.trace, traced
         try:
             yield
@@ -192,7 +192,7 @@ class Spans:
     # ---- requests over the wire
 
     def run(self, handler: PathHandler, connection: ClientConnection, request: Request) -> None:
-        """``handler(connection, request)``, followed if it is its turn or another sheep follows it."""
+        """Calls ``handler(connection, request)``, and traces it if it is sampled or part of another sheep's trace."""
         by_client = request.opcode < 0x80
         if not (self.due() if by_client else request.id >= TRACED) or len(self._open) >= OPEN_MAX:
             handler(connection, request)
@@ -207,12 +207,12 @@ class Spans:
             handler(connection, request)
 
     def replied(self, request: Request, result: int) -> None:
-        """The request is answered."""
+        """Ends the span of a request that has been answered."""
         found = self._open.pop(id(request), None)
         if found is not None:
             found[1].ended(describe(result) if result else "")
 
-    # ---- what has ended
+    # ---- reporting spans
 
     def tell(
         self,

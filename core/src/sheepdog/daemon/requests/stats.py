@@ -14,7 +14,7 @@ _READS = (Op.READ_OBJ, Op.READ_PEER)
 
 
 class Requests:
-    """Of one kind of callers."""
+    """The request counters of one kind of caller."""
 
     __slots__ = ("active", "by_opcode", "rx_bytes", "tx_bytes")
 
@@ -25,7 +25,7 @@ class Requests:
         self.tx_bytes = 0
 
     def began(self, request: Request) -> None:
-        """The request was taken up; its end lowers ``active``."""
+        """Counts a new request. The caller lowers ``active`` when it ends."""
         self.active += 1
         self.by_opcode[request.opcode] += 1
         if request.flags & FLAG_WRITE:
@@ -35,7 +35,7 @@ class Requests:
 
     @property
     def total(self) -> int:
-        """Taken up so far."""
+        """The number of requests so far."""
         return sum(self.by_opcode)
 
     @property
@@ -44,12 +44,12 @@ class Requests:
 
     @property
     def writes(self) -> int:
-        """With creations."""
+        """The number of writes and creations."""
         return sum(self.by_opcode[opcode] for opcode in _WRITES)
 
     @property
     def removes(self) -> int:
-        """With everything else."""
+        """The number of removals, and of all other requests that neither read nor write."""
         return self.total - self.reads - self.writes
 
 
@@ -61,18 +61,18 @@ class Stats:
         self.peer = Requests()
         self.gateway_flushes = 0
         self.loads: Loads | None = None
-        """By volume and with durations. ``Measuring`` sets it."""
+        """The counters and latencies of each volume. ``Measuring`` sets this."""
 
     def answered(self) -> tuple[int, float]:
         """How many requests of guests have ended, and the sum of their durations."""
         return (0, 0.0) if self.loads is None else (self.loads.count, self.loads.seconds)
 
     def requests(self) -> int:
-        """Taken up so far, of clients and of other sheep."""
+        """The number of requests so far, from clients and from other sheep."""
         return self.gateway.total + self.peer.total
 
     def client_requests(self) -> int:
-        """As ``requests``, without those by which other sheep have objects settled, or bring copies and strips."""
+        """As ``requests``, without the resync requests and the shard creations that other sheep send."""
         return self.requests() - self.peer.by_opcode[SETTLE] - self.peer.by_opcode[Op.CREATE_AND_WRITE_PEER]
 
     def counters(self) -> tuple[int, ...]:

@@ -1,11 +1,11 @@
-"""What ``dog trace`` switches on: a record of requests, and a watch over those that keep the event loop.
+"""The tracers of ``dog trace``, which record requests and report those that block the event loop.
 
-``graph`` notes for each request when it came and when it was answered, in the format of the original's function tracer
-(``dog trace graph cat`` draws it): the name of the operation in place of a function, who asked in place of a thread,
-and as depth the lowest number that no other request under way has, so that those which overlap stand beside each other.
-``loop_checker`` logs a warning for each request whose handling kept the event loop for more than a millisecond.
+``graph`` records when each request arrived and when it was answered, in the format of the original's function tracer
+(``dog trace graph cat`` draws it). The operation stands for the function, and the client for the thread. The depth is
+the lowest number that no other request in flight has, so that overlapping requests are drawn side by side.
+``loop_checker`` logs a warning for each request that blocked the event loop for more than a millisecond.
 
-While nothing is switched on, a request costs two looks at an attribute that is ``None``.
+While both are off, a request costs two tests of an attribute for ``None``.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Tracers:
         self._items: deque[bytes] = deque(maxlen=ITEMS_MAX)
         self._recorded = False  # there was a record, which dog fetches to its end
         self._begun: dict[int, tuple[Request, bytes, int, int]] = {}  # id(request) -> itself, thread, depth, entered
-        self._depths: list[int] = []  # given back
+        self._depths: list[int] = []  # a heap of the depths that are free again
         self._beside: Tracer | None = None
         dispatcher.fast(Op.TRACE_STATUS, self.status)
         dispatcher.fast(Op.TRACE_ENABLE, self.enable)
@@ -52,7 +52,7 @@ class Tracers:
         dispatcher.fast(Op.TRACE_READ_BUF, self.read)
 
     def beside(self, tracer: Tracer | None) -> None:
-        """Another one watches requests, too, whatever is switched on here."""
+        """Sets another tracer, which runs whether or not these are enabled."""
         self._beside = tracer
         self._install()
 
@@ -62,7 +62,7 @@ class Tracers:
     # ---- what dog asks
 
     def enable(self, request: Request) -> Response:
-        """TRACE_ENABLE: NO_SUPPORT for a tracer that there is not, INVALID_PARMS if it is enabled already."""
+        """TRACE_ENABLE: NO_SUPPORT for an unknown tracer, INVALID_PARMS if it is enabled already."""
         return self._switch(request, True)
 
     def disable(self, request: Request) -> Response:
@@ -104,7 +104,7 @@ class Tracers:
     # ---- requests
 
     def run(self, handler: PathHandler, connection: ClientConnection, request: Request) -> None:
-        """``handler(connection, request)``, watched."""
+        """Calls ``handler(connection, request)``, and traces it."""
         began = self._now()
         if self._enabled[GRAPH] and request.opcode not in _OWN:
             self._enter(connection.channel.remote, request, began)
@@ -125,7 +125,7 @@ class Tracers:
         self._items.append(ITEM.pack(ENTRY, thread, depth, op_name(request.opcode).encode()[:35], entered, 0))
 
     def replied(self, request: Request, result: int = 0) -> None:
-        """The request is answered."""
+        """Records that the request has been answered."""
         if self._beside is not None:
             self._beside.replied(request, result)
         begun = self._begun.pop(id(request), None)

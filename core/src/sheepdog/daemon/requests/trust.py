@@ -1,4 +1,4 @@
-"""Whether another sheep can prove who it is, before anybody depends on it."""
+"""Checks that another sheep can prove its identity, before this one depends on it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class IdleReceiver:
         return self._room
 
     def buffer_updated(self, count: int) -> None:
-        """Whatever it says, it was not asked."""
+        """Ignores the data, because nothing was requested."""
 
     def closed(self, error: Exception | None) -> None:
         self.error = error
@@ -34,7 +34,7 @@ class IdleReceiver:
 
 
 async def distrusted(transport: Transport, node: NodeId) -> str | None:
-    """Why the sheep is not believed; ``None`` if it is, or does not answer, which is for others to find out."""
+    """Why the sheep is not trusted. ``None`` if it is, or if it does not answer, which other code detects."""
     try:
         with anyio.fail_after(LOOK_S):
             (await transport.connect(node.text, lambda _: IdleReceiver())).close()
