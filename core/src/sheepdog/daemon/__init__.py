@@ -1,10 +1,10 @@
-"""The running sheep, package by package.
+"""The daemon, package by package.
 
-``process.py`` starts the process; ``sheep.py`` makes every part and hands it to whoever needs it; ``control.py`` puts
-the control plane together.
+``process.py`` starts the process, ``sheep.py`` constructs all parts and connects them, and ``control.py`` assembles the
+control plane.
 
-Each package has a docstring that says what lives there. A package uses those that are listed after it, never
-one before it: ``admin``, ``census``, ``scrub``, ``recovery``, ``volume_io``, ``objects``, ``catalog``, ``storage``,
-``cluster``, ``requests``, ``runtime``. Below them all are ``state.py`` and ``vdi_table.py`` (what a sheep knows),
-``interfaces.py`` (what packages need from each other) and ``config.py`` (the command line).
+Each package's docstring says what it contains. A package may use only those that are listed after it: ``admin``,
+``census``, ``scrub``, ``recovery``, ``volume_io``, ``objects``, ``catalog``, ``storage``, ``cluster``, ``requests``,
+``runtime``. Below them all are ``state.py`` and ``vdi_table.py`` (what a sheep knows), ``interfaces.py`` (what packages
+need from each other) and ``config.py`` (the command line).
 """

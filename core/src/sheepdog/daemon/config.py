@@ -60,7 +60,7 @@ class Throttle:
 
 @dataclass(frozen=True, slots=True)
 class ScrubConfig:
-    """When and how fast everything stored is looked at (``--scrub``).
+    """When and how fast the scrub verifies all stored data (``--scrub``).
 
     A week and 32 MB/s: 4 TB take a day and a half, and meanwhile a spinning disk is busy with it for a fifth of its
     time.

@@ -1,4 +1,4 @@
-"""The control plane of one sheep, put together."""
+"""Assembles the control plane of one sheep."""
 
 from __future__ import annotations
 

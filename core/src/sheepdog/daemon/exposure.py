@@ -1,4 +1,4 @@
-"""What somebody on the network may do with this sheep without proving who he is."""
+"""Describes what an unauthenticated peer on the network may do with this sheep."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ EVERYTHING = "read, change and delete every volume, and administer the cluster"
 
 
 def permitted(proof: Proof | None) -> str:
-    """To whoever reaches the ports of the wire protocol; nothing if he must prove who he is."""
+    """What any peer may do through the ports of the wire protocol. It is empty if peers must authenticate."""
     return "" if proof is not None and proof.needed else EVERYTHING
 
 
 def open_to_network(addresses: Iterable[Address]) -> list[Address]:
-    """Those that other hosts can reach: neither Unix sockets nor loopback."""
+    """The addresses that other hosts can reach: neither Unix sockets nor loopback."""
     found = []
     for address in addresses:
         if address.startswith("unix:"):
@@ -28,9 +28,9 @@ def open_to_network(addresses: Iterable[Address]) -> list[Address]:
 
 
 def sentences(ports: Iterable[tuple[Sequence[Address], str]]) -> list[str]:
-    """One for each group of ports that the network can reach.
+    """One log line for each group of ports that the network can reach without authentication.
 
-    :param ports: addresses, and what whoever reaches them may do; nothing if he must prove who he is.
+    :param ports: addresses, and what any peer may do through them; empty if peers must authenticate.
     """
     return [
         f"whoever reaches {' or '.join(reachable)} may {permitted}"

@@ -71,7 +71,7 @@ class Identity:
         """The operator has accepted a disk that may contain old versions."""
 
     def save(self, record: HostRecord) -> None:
-        """``record`` is on stable storage. If its generation is new, every disk has a new generation too.
+        """Stores ``record`` durably. If its generation is new, every disk gets a new generation too.
 
         :raises ConfigError: the record cannot be written; the previous one is still valid.
         """
@@ -82,16 +82,16 @@ class Identity:
         """:raises StoreError: the node cannot do without what is in the directory."""
 
     def disk_added(self, path: str) -> None:
-        """The empty directory is a disk of this host, also after a restart."""
+        """Records durably that the empty directory is a disk of this host."""
 
     def disk_removed(self, path: str, failure: str | None) -> None:
-        """The disk is not used any more, also after a restart.
+        """Records durably that the disk is no longer used.
 
         :param failure: why it was taken out; ``None`` if the operator unplugged it.
         """
 
     def disks_wiped(self) -> None:
-        """The store has erased its disks, perhaps with their labels; they are labelled again."""
+        """Labels the disks again after the store has erased them, perhaps with their labels."""
 
     def volatile(self) -> dict[str, str]:
         """The file system of each directory that does not outlast a reboot or its container. Does not block."""

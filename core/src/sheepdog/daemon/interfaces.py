@@ -29,10 +29,10 @@ class Objects(Protocol):
     """
 
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
-        """``length`` bytes; what lies behind the stored size reads as zeros."""
+        """Returns ``length`` bytes. Bytes beyond the stored size read as zeros."""
 
     async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
-        """Every current holder has the data. Inside an inode's map, references that are replaced are dropped.
+        """Writes to all current replica nodes. A write to a block map drops the references that it replaces.
 
         :param host: as ``Client.host``, if a client asked for this change of a volume's data. Attachments apply then.
         """
@@ -40,10 +40,10 @@ class Objects(Protocol):
     async def create(
         self, oid: int, offset: int, data: Buffer, cow_oid: int = 0, copies: int = 0, policy: int = 0
     ) -> None:
-        """The object exists at full size with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
+        """Creates the object at full size, with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
 
     async def remove(self, oid: int, *, host: str | None = None) -> None:
-        """No holder has the object. ``host`` is as in ``write``."""
+        """Removes the object from all its nodes. ``host`` is as in ``write``."""
 
 
 class PeerCaller(Protocol):
@@ -60,13 +60,13 @@ class Gateway(Protocol):
     """The data path of this sheep as far as the control plane must wait for it."""
 
     async def drain(self, vid: int) -> None:
-        """Every write to data objects of ``vid`` that was under way here at the call is complete or refused."""
+        """Waits for the writes to data objects of ``vid`` that are now in flight through this sheep."""
 
     async def fence(self, vid: int) -> None:
-        """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
+        """Waits until each change of the volume that was sent to this sheep has ended, or can no longer arrive."""
 
     async def flush(self, vid: int) -> None:
-        """The acknowledged writes to a write-back volume are durable, as far as the nodes can make them so."""
+        """Makes the acknowledged writes to a write-back volume durable, as far as the nodes can."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,21 +96,21 @@ class Recovery(Protocol):
 
     @property
     def lacking(self) -> bool:
-        """More may be missing here than what came with the last change of members."""
+        """Whether more may be missing here than the last membership change explains."""
 
     @property
     def divergent(self) -> bool:
-        """Some objects are marked for resync."""
+        """Whether some objects are marked for resync."""
 
     @property
     def clean_epoch(self) -> int:
         """The newest epoch in which all members finished recovery, as far as this sheep knows."""
 
     def status(self) -> RecoveryStatus:
-        """Where the current recovery stands."""
+        """The progress of the current recovery."""
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
-        """Recovery towards ``state.ring`` starts, or the running one is replaced.
+        """Starts recovery towards ``state.ring``, and replaces a running one.
 
         :param old_ring: where objects were before; the same as the new one when nothing moved (unclean restart).
         :param lifted: a new epoch began, so completion must be announced.
@@ -120,16 +120,16 @@ class Recovery(Protocol):
         """The cluster continues in its epoch after a clean shutdown, so there is nothing to recover."""
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
-        """A volume has another number of copies, which recovery brings about."""
+        """Starts to give a volume's objects their new number of replicas."""
 
     def volume_deleted(self) -> None:
-        """A volume is deleted for good: what it may have left behind is to be removed."""
+        """Removes what a permanently deleted volume may have left behind."""
 
     async def retire_all(self, epoch: int) -> None:
-        """Every live shard of this sheep that may be outdated is in the stale area of ``epoch``."""
+        """Marks every live shard that may be outdated as stale in ``epoch``."""
 
     async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
-        """As ``retire_all`` after an absence, but the shards stay live of which the others know that they are current.
+        """As ``retire_all`` after an absence, but keeps the shards live that the others know to be current.
 
         :param members: those of ``epoch`` or of a later one.
         :param joined: the epoch in which this sheep is a member again; 0 before the join.
@@ -145,16 +145,16 @@ class Recovery(Protocol):
         """Serves a node that asks for the record of changes, or about a batch of shards."""
 
     async def data_lost(self, epoch: int) -> None:
-        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone.
+        """Records, before this sheep serves, that objects which it stored up to ``epoch`` may be gone.
 
         :raises ConfigError: that cannot be stored.
         """
 
     def disks_changed(self) -> None:
-        """A disk came or went: objects are to be looked for anew."""
+        """Checks all objects again, because a disk was added or removed."""
 
     def lost_disk(self) -> None:
-        """As ``disks_changed``, and what was on the disk is gone: that it is missing proves nothing any more."""
+        """As ``disks_changed``, when the disk's data is lost. A missing shard then proves nothing any more."""
 
     def enabled_changed(self) -> None:
         """``state.recovery_disabled`` has changed."""
@@ -170,10 +170,10 @@ class Recovery(Protocol):
         """``node`` announced that its recovery to ``epoch`` is complete."""
 
     def reset(self) -> None:
-        """The cluster was formatted: nothing is left to recover and no epoch was gathered yet."""
+        """Forgets all pending work and the last clean epoch, because the cluster was formatted."""
 
     async def cleanup(self) -> None:
-        """The stale area of this sheep is emptied, as far as no other sheep needs what is in it.
+        """Removes the stale shards of this sheep that no other sheep needs.
 
         :raises RequestError: NODE_IN_RECOVERY.
         """
@@ -195,7 +195,7 @@ class StoreDirectory(Protocol):
         """The config file, ``None`` before the first format."""
 
     def write_config(self, config: DiskConfig) -> None:
-        """The config file holds ``config``."""
+        """Writes the config file."""
 
     def epochs(self) -> Sequence[int]:
         """Numbers of all epoch files, ascending."""
@@ -204,43 +204,43 @@ class StoreDirectory(Protocol):
         """One epoch file, ``None`` when it is missing or damaged."""
 
     def write_epoch(self, epoch: int, record: EpochRecord) -> None:
-        """The epoch file holds ``record``."""
+        """Writes one epoch file."""
 
     def remove_epochs(self, after: int = 0) -> None:
-        """No epoch file with a number above ``after`` is left."""
+        """Removes the epoch files with a number above ``after``."""
 
     def read_known_volumes(self) -> bytes:
         """What was written by ``write_known_volumes``, maybe without its end; empty for nothing."""
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
-        """``data`` stands behind what was written before (``more``), or in its place."""
+        """Appends ``data`` to the file (``more``), or replaces its content."""
 
     def read_codings(self) -> bytes:
         """What was written by ``write_codings``; empty for nothing."""
 
     def write_codings(self, data: bytes) -> None:
-        """``data`` takes the place of what was written before."""
+        """Replaces the file's content with ``data``."""
 
     def read_features(self) -> bytes:
         """What was written by ``write_features``; empty for nothing."""
 
     def write_features(self, data: bytes) -> None:
-        """``data`` takes the place of what was written before."""
+        """Replaces the file's content with ``data``."""
 
     def read_settings(self) -> bytes:
         """What was written by ``write_settings``; empty for nothing."""
 
     def write_settings(self, data: bytes) -> None:
-        """``data`` takes the place of what was written before."""
+        """Replaces the file's content with ``data``."""
 
     def remove_settings(self) -> None:
-        """Nothing that ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written is left."""
+        """Removes what ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written."""
 
     def read_metadata(self) -> Sequence[bytes]:
         """What was written by ``write_metadata``, as each copy of the file has it."""
 
     def write_metadata(self, data: bytes, *, more: bool) -> None:
-        """``data`` follows what was written before (``more``), or takes its place. A failure leaves a damaged end."""
+        """Appends ``data`` to the file (``more``), or replaces its content. A failure leaves a damaged end."""
 
 
 class Statistics(Protocol):
@@ -282,15 +282,15 @@ class Backend(Protocol):
         """Counters."""
 
     async def use(self, work: Callable[[ObjectStore], T]) -> T:
-        """``work(store)`` on a worker thread; again without the disk that failed in it, as long as one is left.
+        """Runs ``work(store)`` on a worker thread, and reports the corruption that it finds.
 
-        What it finds corrupt is reported.
+        If a disk fails, the work is repeated without that disk, as long as one is left.
 
         :raises StoreError: what ``work`` raised. Not to be called on a gateway.
         """
 
     async def switch(self, store_name: str) -> None:
-        """A store of that name is in use and holds nothing. A no-op on gateways.
+        """Switches to an empty store of that name. It does nothing on a gateway.
 
         :raises RequestError: NO_STORE; nothing changed.
         """
@@ -302,7 +302,7 @@ class Backend(Protocol):
         """Lets the packs take over from a classic store if the cluster is thin. Stops the sheep if they cannot."""
 
     async def plug(self, path: str, disk_class: str | None = None) -> None:
-        """The directory takes its share of the objects; recovery was told.
+        """Adds the directory as a disk, and tells recovery.
 
         :param disk_class: replaces the detected one, also after a restart.
         :raises StoreError: nothing changed, or the disk is in use and only its class could not be recorded.
@@ -315,18 +315,20 @@ class Backend(Protocol):
         """
 
     async def unplug(self, path: str) -> None:
-        """The directory is not used any more; recovery was told. The sheep leaves when it was the last.
+        """Removes the disk, and tells recovery. The sheep leaves the cluster if it was the last one.
 
         :raises StoreError: nothing changed.
         """
 
 
 class Lifecycle(Protocol):
-    """The end of the process, in order."""
+    """Shuts the process down cleanly."""
 
     def stop(self, exit_code: int, reason: str) -> None:
-        """Listening ends, requests in flight are finished, the cluster is left, then the process exits. Returns at
-        once."""
+        """Starts the shutdown, and returns at once.
+
+        The sheep stops listening, finishes the requests in flight, leaves the cluster, and exits.
+        """
 
 
 Spawn: TypeAlias = Callable[..., None]

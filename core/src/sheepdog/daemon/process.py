@@ -221,7 +221,7 @@ def _log_missing_extensions() -> None:
 
 
 def _log_pools(config: SheepConfig) -> None:
-    """The lines that scripts know; one set of worker threads does what all these pools were for."""
+    """Logs the lines that scripts expect. One set of worker threads does the work of all these pools."""
     counts = dict(config.thread_counts)
     for pool in POOLS:
         if counts.get(pool):
@@ -232,9 +232,9 @@ def _log_pools(config: SheepConfig) -> None:
 
 @contextmanager
 def _stopping_on_signal(sheep: Sheep) -> Iterator[None]:
-    """SIGTERM ends the sheep in order; what comes after that, or while the process closes its files, changes nothing.
+    """Makes SIGTERM stop the sheep cleanly. Later signals are ignored, also while the process closes its files.
 
-    The handler is Python's own, not the event loop's: that one leaves a moment in which the signal kills.
+    The handler is Python's own, because the event loop's leaves a moment in which the signal kills the process.
     """
     loop = asyncio.get_running_loop()
 

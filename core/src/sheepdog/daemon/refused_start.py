@@ -21,7 +21,7 @@ from sheepdog.toolkit.net.streams import split_address
 
 
 def report_refusal(config: SheepConfig, reason: str) -> None:
-    """The members that this host remembers, and that answer within seconds, know ``reason``. Never fails."""
+    """Sends ``reason`` to the members that this host remembers, and waits a few seconds at most. Never fails."""
     with suppress(SheepdogError, ValueError):
         host_file = read_host_file(config)
         if host_file is not None:

@@ -1,7 +1,7 @@
-"""Which plugin makes the strips of a volume.
+"""Selects the redundancy plugin that encodes a volume's shards.
 
-An inode says how its objects are kept by one byte, the policy. Several plugins may know a byte and mean other strips by
-it. So the cluster has on record which one each byte belongs to; see ``metadata/codings.py``.
+One byte of the inode, the policy, says how its objects are stored. Several plugins may accept the same byte and encode
+differently. The cluster therefore records which plugin each byte belongs to; see ``metadata/codings.py``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ COPIES = "copies"  # the plugin of policy 0, whatever else is installed
 
 
 class Coding(NamedTuple):
-    """A plugin, and the number of the form that its strips have."""
+    """A redundancy plugin, and the version of its shard format."""
 
     plugin: str
     form: int
@@ -49,7 +49,7 @@ class Schemes:
         self._made: dict[tuple[int, int, Coding], RedundancyScheme] = {}
 
     def __call__(self, policy: int, shards: int) -> RedundancyScheme:
-        """The scheme, remembered.
+        """The scheme, from a cache.
 
         :raises ConfigError: as ``coding``, or the byte and the number do not belong together.
         """
@@ -63,9 +63,9 @@ class Schemes:
         return scheme
 
     def coding(self, policy: int, plugin: str = "") -> Coding:
-        """What a byte means that is not on record yet.
+        """The plugin for a policy byte that is not recorded yet.
 
-        :param plugin: that one and no other.
+        :param plugin: accept only this plugin.
         :raises ConfigError: no plugin knows it, or several do and none was chosen.
         """
         if not policy:
@@ -123,9 +123,9 @@ def pack_codings(codings: Mapping[int, Coding]) -> list[list[Any]]:  # Any: what
 
 
 def unpack_codings(value: Any) -> dict[int, Coding]:  # Any: as above
-    """What ``pack_codings`` made.
+    """Decodes the result of ``pack_codings``.
 
-    :raises ProtocolError: it did not.
+    :raises ProtocolError: the value is malformed.
     """
     if not isinstance(value, list) or not all(
         isinstance(one, list) and len(one) == 3 and isinstance(one[0], int) for one in value

@@ -105,22 +105,22 @@ AWAITED_MAX = 3  # so many missing sheep are named to the supervisor
 
 
 class Supervisor:
-    """Who started the sheep, and is told how it gets on. These methods do nothing; subclasses act on what they hear."""
+    """Receives the sheep's status for the program that started it. These methods do nothing; subclasses act."""
 
     def started(self) -> None:
-        """It listens and has asked to join. What this raises ends the sheep."""
+        """Called when the sheep listens and has asked to join. An exception here stops the sheep."""
 
     def ready(self, awaited: Sequence[NodeId]) -> None:
-        """It listens and is a member. Called once.
+        """Called once, when the sheep listens and is a member.
 
-        :param awaited: for these the cluster waits.
+        :param awaited: the nodes for which the cluster waits.
         """
 
     def standing(self, text: str) -> None:
-        """What it does now, in a few words; called when that changes."""
+        """Called with the sheep's status in a few words, whenever that changes."""
 
     def stopping(self) -> None:
-        """It has begun to end. Called once."""
+        """Called once, when the sheep begins to stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,10 +308,10 @@ class Sheep:
         self._standing_told = ""
         self.state.observe(self._state_changed)
 
-    # ---- what others call
+    # ---- calls from other parts
 
     def stop(self, exit_code: int, reason: str) -> None:
-        """The sheep ends in order: no new connections, requests in flight end, the cluster is left. Returns at once."""
+        """Starts a clean shutdown, and returns at once. Requests in flight end before the sheep leaves."""
         if not self._stopping.is_set():
             logger.info("%s", reason)
             self.exit_code = exit_code
@@ -372,13 +372,13 @@ class Sheep:
         return facts
 
     def _state_changed(self) -> None:
-        with self.batcher:  # as whatever comes from outside
+        with self.batcher:  # like every event from outside
             self._follow_state()
 
     def _follow_state(self) -> None:
         state = self.state
         if state.status is ClusterStatus.WAIT and not state.joining and not state.has_served:
-            # The cluster runs only when somebody else comes, which may take for ever.
+            # The cluster starts only when another node joins, which may never happen.
             self.gateway.parked.fail(Result.WAIT_FOR_JOIN if state.formatted else Result.WAIT_FOR_FORMAT)
         self._tell_supervisor()
         self.peers.forget({node.id for node in state.members} | {node.id for node in state.ring.nodes})
@@ -418,7 +418,7 @@ class Sheep:
         others = f" and {len(awaited) - AWAITED_MAX} more" if len(awaited) > AWAITED_MAX else ""
         return f"waiting for {', '.join(node.text for node in awaited[:AWAITED_MAX]) or 'the cluster'}{others}"
 
-    # ---- life
+    # ---- start and stop
 
     async def run(self, *, task_status: TaskStatus[tuple[str, ...]] = anyio.TASK_STATUS_IGNORED) -> int:
         """Serves until ``stop`` or cancellation; returns the exit code.
@@ -544,9 +544,10 @@ class Sheep:
                 self.scrubber.tick()
 
     async def _rest(self) -> None:
-        """Large buffers are kept for the next requests only as long as there are some.
+        """Frees the cached large buffers when no requests arrive.
 
-        Each time without any: connections that ended since leave memory behind as well. Without any it takes 0.1 ms.
+        It does so after each idle interval, because closed connections leave memory behind too. With nothing to free,
+        that takes 0.1 ms.
         """
         served = 0
         while True:

@@ -25,11 +25,11 @@ from sheepdog.toolkit.settings_view import View
 
 CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
 OK: Final = ClusterStatus.OK
-"""For what each request runs through: looking a member of an enum up costs as much as two calls."""
+"""An alias for the data path, because looking up an enum member costs as much as two calls."""
 
 
 def always() -> bool:
-    """While nobody says otherwise."""
+    """The default for optional conditions."""
     return True
 
 
@@ -51,22 +51,24 @@ class SheepState:
         self.store_name = ""
         self.recovery_disabled = False
         self.has_served = False  # was OK at least once: requests then wait for a re-join instead of being refused
-        self.joining = True  # not yet heard what the cluster is doing: object requests wait for that
+        self.joining = True  # the cluster's status is not known yet, and object requests wait for it
         self.excluded = False  # has left because its data path is broken, and waits until it works
         self.alive: Callable[[], bool] = always
-        """Whether our membership certainly stands: nobody can have seen our ``Left`` yet. Until it does, nothing is
-        served. Without a session nothing is anyhow."""
+        """Whether this sheep is certainly still a member, so that no node can have seen its ``Left``.
+
+        The sheep serves nothing while this is false, or while it has no session.
+        """
         self.members: tuple[Node, ...] = ()  # oldest first
         self.ring = Ring(())
         self.vdis = VdiTable()
         self.codings: dict[int, Coding] = {}
-        """What policy bytes mean, where that is on record. One object for good."""
+        """The recorded plugin of each policy byte. The dictionary is never replaced."""
         self.cached_volumes: set[bytes] = set()
         """The names of the write-back volumes whose writes this sheep may have cached."""
         self.flushed_volumes: set[bytes] = set()
         """The names of the volumes whose writes any sheep may have cached: their flushes go to all nodes."""
         self.writers: dict[bytes, frozenset[str]] = {}
-        """The hosts to which each restricted volume is attached, by the volume's name. One object for good."""
+        """The hosts to which each restricted volume is attached, by its name. The dictionary is never replaced."""
         self.settings = View()
         """The settings that are in force. Only ``metadata.settings`` changes them."""
         self.settings_complete = True
@@ -86,12 +88,12 @@ class SheepState:
 
     @property
     def serving(self) -> bool:
-        """Objects are read and written at this moment."""
+        """Whether this sheep serves reads and writes now."""
         return self.status is OK and self.alive()
 
     @property
     def thin(self) -> bool:
-        """Objects take only the space of what was written, and share blocks with those of snapshots."""
+        """Whether the cluster is thin: objects take space only for written blocks, and share them with snapshots."""
         return ClusterFlag.THIN in self.flags
 
     @property
@@ -177,7 +179,7 @@ class SheepState:
         return 1 << max(self.block_size_shift, self.vdis.shift_max)
 
     def observe(self, changed: Callable[[], None]) -> None:
-        """``changed()`` is called after every change of status, epoch or ring."""
+        """Registers ``changed()``, which is called after every change of status, epoch or ring."""
         self._observers.append(changed)
 
     def install(
@@ -188,14 +190,14 @@ class SheepState:
         members: tuple[Node, ...] | None = None,
         ring: Ring | None = None,
     ) -> None:
-        """The new view stands: no await between the assignments, so nobody ever sees a part of it."""
+        """Installs a new view. There is no await between the assignments, so no task sees only a part of it."""
         if members is not None:
             self.members = members
         if ring is not None:
             self.ring = ring
             for node in ring.nodes:
                 if node.id == self.me.id:
-                    # A drained node goes on announcing its own vnodes, which count again when the drain ends.
+                    # A drained node still announces its own vnodes, which count again when the drain ends.
                     self.me = replace(node, vnodes=self.me.vnodes) if node.drain_zones else node
         if epoch is not None:
             self.epoch = epoch

@@ -1,4 +1,4 @@
-"""What one sheep knows about all volumes: their schemes, which numbers are used, which are deleted, who holds locks.
+"""What one sheep knows about all volumes: their schemes, which vids are used, which are deleted, who holds locks.
 
 The table is the same on every member once the same events were processed (membership). The data path asks two things of
 it for every request, whether a volume is a snapshot and how its objects are stored, so each is one dictionary lookup.
@@ -25,16 +25,16 @@ RELATIVES_CACHED = 64
 
 @dataclass(frozen=True, slots=True)
 class Going:
-    """How a deleted volume gives back what it holds."""
+    """How a deleted volume frees its objects."""
 
-    runner: NodeId  # the member that does it
-    batch: int = 0  # map entries cleared by one write, 0: as many as is usual
+    runner: NodeId  # the member that frees them
+    batch: int = 0  # map entries cleared by one write; 0 for the default
     pause_ms: int = 0  # between two of them
 
 
 @dataclass(frozen=True, slots=True)
 class VdiPicture:
-    """What the table said of each volume at one moment, for a sheep that joins."""
+    """A copy of the volume table at one moment, for a sheep that joins."""
 
     known: Mapping[int, VdiState]
     in_use: VidBitmap
@@ -57,19 +57,21 @@ class VdiTable:
         self.in_use = VidBitmap()
         self.deleted = VidBitmap()
         self.going: dict[int, Going] = {}
-        """Deleted volumes that still hold something."""
+        """Deleted volumes whose objects have not all been freed."""
         self.half_done: dict[int, tuple[int, int]] = {}
         """Children that are being made, perhaps without an inode yet: (base, volume that becomes a snapshot or 0)."""
         self.born: set[int] = set()
-        """Volumes that were made since we are a member. What descends from them is known here, be its inode lost."""
+        """Volumes created since this sheep became a member. Their descendants are known even if an inode is lost."""
         self.abandoned: dict[int, NodeId] = {}
-        """Who had the normal lock when it left, until somebody else takes it: what its clients had open is still theirs
-        if it comes back. Replicated."""
+        """The node that held each volume's normal lock when it left, until another takes the lock.
+
+        If the node returns, its clients keep the volumes that they had open. This state is replicated.
+        """
         self.touched: set[int] = set()
-        """Volumes of which something else than the lock has changed since this sheep wrote down what it knows."""
+        """Volumes that have changed, other than in their lock, since this sheep last saved the table."""
         self._families = Families()
         self._states: Mapping[int, VdiState] = self._families.states
-        self._locked: set[int] = set()  # volumes of which somebody has a lock
+        self._locked: set[int] = set()  # the locked volumes
         self.schemes: dict[int, tuple[int, int, int, int]] = {}
         """(copies, copy policy, block size shift, unit shift) of known volumes, for the data path to look up."""
         self.anchors: dict[int, int] = {}
@@ -81,16 +83,16 @@ class VdiTable:
         self.widths: set[int] = set()
         """Numbers of shards that objects of these volumes have."""
         self.snapshots: set[int] = set()
-        """Volumes of which the data objects must not change any more. For the data path as well."""
+        """Volumes whose data objects are read-only. The data path looks them up."""
         self.edition = object()
-        """Another one after each change of ``schemes``, ``anchors`` or ``snapshots``, for caches of what follows."""
+        """A token that is replaced after each change of ``schemes``, ``anchors`` or ``snapshots``, for caches."""
         self.strays: dict[bytes, tuple[int, ...]] = {}
-        """Numbers of renamed volumes and their snapshots, by their present name, whose hash does not lead to them."""
+        """By current name, the vids of renamed volumes and their snapshots, which the name's hash does not lead to."""
         self.shift_max = 0  # of the objects of any volume that was ever known since the last format
 
     @classmethod
     def restored(cls, picture: VdiPicture) -> VdiTable:
-        """A table that says what another one did."""
+        """A table with the content of another one's ``picture``."""
         table = cls()
         for state in picture.states():
             table.put(state)
@@ -98,7 +100,7 @@ class VdiTable:
         return table
 
     def picture(self) -> VdiPicture:
-        """What it says now. References are copied, not states: it costs a few microseconds for a hundred volumes."""
+        """A copy of the table. It shares the states, so it costs a few microseconds for a hundred volumes."""
         return VdiPicture(dict(self._states), self.in_use.copy(), self.deleted.copy())
 
     # ---- data path
@@ -175,7 +177,7 @@ class VdiTable:
         return sorted(self._families.names.unnamed)
 
     def descends(self, vid: int, ancestor: int) -> bool:
-        """Whether the volume was made on top of ``ancestor``, or of what was."""
+        """Whether the volume is ``ancestor`` or one of its descendants."""
         seen = set()
         while vid and vid != ancestor and vid not in seen:
             seen.add(vid)
@@ -245,17 +247,17 @@ class VdiTable:
             self.snapshots.discard(vid)
 
     def use(self, vid: int) -> None:
-        """The number is taken."""
+        """Marks the vid as used."""
         self.in_use.add(vid)
 
     def make(self, vid: int) -> None:
-        """The number is given to a new volume, unless it was taken already."""
+        """Gives the vid to a new volume, unless it is in use already."""
         if vid not in self.in_use:
             self.in_use.add(vid)
             self.born.add(vid)
 
     def mark_deleted(self, vid: int) -> None:
-        """The volume is deleted: both bits are set and its state says so."""
+        """Marks the volume as deleted, in both bitmaps and in its state."""
         self.in_use.add(vid)
         self.deleted.add(vid)
         state = self._states.get(vid)
@@ -283,7 +285,7 @@ class VdiTable:
         return False
 
     def forget(self, vid: int) -> None:
-        """Nothing is known of ``vid`` and its number is free again."""
+        """Forgets ``vid``, which is then free again."""
         self.born.discard(vid)
         self.going.pop(vid, None)
         self.in_use.discard(vid)
@@ -300,7 +302,7 @@ class VdiTable:
         self.snapshots.discard(vid)
 
     def clear(self) -> None:
-        """Format: no volume exists."""
+        """Forgets all volumes, for a format."""
         self.born.clear()
         self.going.clear()
         self.in_use.clear()
@@ -319,10 +321,11 @@ class VdiTable:
         self.snapshots.clear()
 
     def merge(self, states: Iterable[VdiState], *, revisions: bool = True) -> None:
-        """What another sheep knows is added by union: a volume known anywhere is used, one deleted anywhere is deleted,
-        one that is a snapshot anywhere is a snapshot. Scheme, lock and name of a volume known already stay.
+        """Adds the states that another sheep knows.
 
-        A lock that only they know of is over, because its holder's membership is, but may be taken up again.
+        A volume that is known, deleted or a snapshot on either sheep is so afterwards. A volume that is already known
+        keeps its scheme, lock and name. A lock that only the other sheep knows has ended with its owner's membership,
+        but the owner may take it again.
 
         :param revisions: a higher revision brings its scheme along.
         """
@@ -351,7 +354,7 @@ class VdiTable:
                 self.mark_deleted(vid)
 
     def drop_node(self, node: NodeId) -> None:
-        """``node`` left: its locks are free."""
+        """Releases the locks of a node that has left."""
         for state in self.with_locks():
             changed = state.without_node(node)
             if changed is not state:
