@@ -5,23 +5,24 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.model.hosts import NodeState
+from sheepdog.toolkit.refusals import unsafe
 from sheepdog_cli.dog.node import hosts
 
 
-@pytest.mark.parametrize("given_up", ["", "any wording"])
-def test_the_loss_comes_from_the_answer(monkeypatch, capsys, given_up):
-    """One request removes the host, and dog names the loss once for all its nodes."""
-    requests = []
+@pytest.mark.parametrize("loss", ["", "any wording"])
+def test_the_loss_is_named_first(monkeypatch, capsys, loss):
+    """dog forces the removal only if the cluster refuses it, and prints the reason before."""
+    removals = []
 
-    def remove_host(host, **options):
-        requests.append((host, options))
-        return [NodeState(f"{host}:{port}", 0, False, False, removed=True, given_up=given_up) for port in (7000, 7001)]
+    def remove_host(host, *, lost, force):
+        if loss and not force:
+            raise unsafe(loss)
+        removals.append((lost, force, capsys.readouterr().err))
+        return [NodeState(f"{host}:7000", 0, False, False, removed=True)]
 
     monkeypatch.setattr(hosts.management, "cluster", lambda _: SimpleNamespace(remove_host=remove_host))
     monkeypatch.setattr(hosts, "resolve_member", lambda _, host: host)
 
     hosts.remove(None, "10.0.0.2", lost=True, force=True, as_json=True)
 
-    assert requests == [("10.0.0.2", {"lost": True, "force": True})]
-    said = [line for line in capsys.readouterr().err.splitlines() if line.startswith("Giving up")]
-    assert said == (["Giving up the newest writes: any wording."] if given_up else [])
+    assert removals == [(True, True, "Warning: any wording\n") if loss else (True, False, "")]

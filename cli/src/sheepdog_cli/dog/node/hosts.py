@@ -11,10 +11,12 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from sheepdog.client.management import Client, NodeState
+from sheepdog.errors import RequestError
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
 from sheepdog.model.jobs import FAILED
 from sheepdog.model.rates import parse_seconds
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
@@ -169,9 +171,14 @@ def remove(
     """Take a drained or lost host out of the cluster, with its vote and certificate."""
     address = _address(session, host)
     with failing(f"remove {host}"):
-        nodes = management.cluster(session).remove_host(address, lost=lost, force=force)
-    for loss in {node.given_up for node in nodes if node.given_up}:
-        complain(f"Giving up the newest writes: {loss}.")
+        cluster = management.cluster(session)
+        try:  # the refusal names the volumes whose newest writes may be lost
+            nodes = cluster.remove_host(address, lost=lost, force=force and not lost)
+        except RequestError as error:
+            if not (lost and force and error.result == Result.HALT):
+                raise
+            complain(f"Warning: {error}")
+            nodes = cluster.remove_host(address, lost=True, force=True)
     _print(
         session, nodes, lambda node: f"was removed{', and its certificate is revoked' * node.revoked}.", as_json=as_json
     )
