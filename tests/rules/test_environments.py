@@ -52,7 +52,7 @@ def looks_into(words, folder):
 
 def test_every_test_has_an_environment():
     """Whatever its folder and markers are, a test runs in an environment of CI, in extended, or as a soak."""
-    partial = {"guest", "backends", "core-alone", "lowest", "newest"}  # these repeat tests under other conditions
+    partial = {"guest", "seeds", "backends", "core-alone", "lowest", "newest"}  # these repeat tests under other conditions
     names = ["tests", "extended", "soak", *IN_CI.keys() - partial]
     commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
     folders = {
@@ -107,7 +107,7 @@ def test_named_paths_exist():
     assert [one for one in (*tests, *patterns) if not one.startswith("*") and not any(CHECKOUT.glob(one))] == []
 
 
-ALWAYS = ["slow", "conformance", "guest", "drivers", "backends"]
+ALWAYS = ["slow", "conformance", "guest", "seeds", "drivers", "backends"]
 
 
 @pytest.fixture
