@@ -51,7 +51,7 @@ def is_device(path: str) -> bool:
 
 
 def examine(path: str, base: str) -> Device:
-    """Changes nothing.
+    """Inspects the device without changing it.
 
     :param base: the node's base directory, beside which the device is mounted.
     :raises ConfigError: the device is in use, cannot be read, or has a signature that is not ours.
@@ -140,7 +140,7 @@ def _is_mounted(path: str, mount_point: str) -> bool:
 
 
 def _size(path: str, *, exclusive: bool) -> int:
-    """Also reads both ends of the device, because blkid finds no signature on one that is unreadable either."""
+    """The size in bytes. Also reads both ends, because blkid reports an unreadable device as having no signature."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_EXCL * exclusive), "rb", buffering=0) as device:
             size_bytes = device.seek(0, os.SEEK_END)

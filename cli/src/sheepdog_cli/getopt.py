@@ -2,7 +2,7 @@
 
 Scripts rely on them: options may follow arguments, ``-p7001`` and ``-p 7001`` and ``--port=7001`` are the same, long
 options may be shortened to a unique prefix, ``--`` ends options, and what is wrong is reported in the words that every
-GNU tool uses. Options come out one by one, in order, so the caller can stop at the first that it dislikes.
+GNU tool uses. Options come out one by one, in order, so the caller can stop at the first invalid one.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import NamedTuple
 class Option(NamedTuple):
     """One option. ``argument`` is the word that stands for its argument in usage texts, empty for a flag.
 
-    ``letter`` is empty for an option that has only a long name. ``repeats``: each time it adds something.
+    ``letter`` is empty for an option that has only a long name. ``repeats``: it may be given several times, and the
+    values accumulate.
     """
 
     letter: str

@@ -1,7 +1,7 @@
-"""How sheep are reached from here: plain, or with a certificate.
+"""Connects to sheep, with or without a certificate.
 
-Which certificate: that of the option, else of the environment, else the one of this host's sheep, as its configuration
-names it. The last is shown to sheep of other hosts only. The sheep of this host is reached without TLS: through its
+The certificate is that of the option, else that of the environment, else the one in the configuration of this host's
+sheep. The last is presented only to sheep of other hosts. The sheep of this host is reached without TLS: through its
 Unix socket if local access is by socket, otherwise by TCP.
 """
 
@@ -64,7 +64,7 @@ def _as_this_host(address: str) -> socket.socket:
         try:
             sockets, own_host = local_sockets(), local_sheep()[0]
         except ValueError:
-            return stream  # the command has said that the configuration is not understood
+            return stream  # the command has already reported the invalid configuration
         if not sockets:
             return stream
         if port in sockets and own_host in (None, host):

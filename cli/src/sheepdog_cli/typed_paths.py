@@ -43,7 +43,7 @@ def in_command(command: str) -> str:
     try:
         words = shlex.split(command)
     except ValueError:
-        return command  # the node says what is wrong with it
+        return command  # the node reports the syntax error
     changed = list(words)
     for at, word in enumerate(words):
         option, sign, value = word.partition("=") if word.startswith("--") else ("", "", word)

@@ -107,7 +107,7 @@ class _Writer:
         self._connections: list[Connection] = []
 
     def write(self, index: int) -> str | None:
-        """What went wrong, if something did."""
+        """Writes one object, and returns an error message if that fails."""
         header = self._inode.header
         oid = data_oid(header.vdi_id, index)
         try:

@@ -47,7 +47,7 @@ def run(argv: Sequence[str], connect: Connect | None = None) -> int:
 def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
     """The command that the first words name, and the words that are left.
 
-    :raises Quit: they name none; a help text or an error was printed.
+    :raises Quit: they name no command; a help text or an error was printed.
     """
     if not words or words[0] in ("help", *HELP) or (words[0].startswith("-") and words[-1] in HELP):
         from sheepdog_cli.dog.overview import overview
@@ -99,13 +99,13 @@ def _suggest(titles: Sequence[str]) -> bool:
 
 
 def _as_typed(program: str) -> str:
-    """The program's name as it was typed: an interpreter is told the path even when the shell looked the name up."""
+    """The program's name as it was typed. An interpreter gets the full path even if the shell searched ``PATH``."""
     directory, name = os.path.split(program)
     return name if directory in os.environ.get("PATH", "").split(os.pathsep) else program
 
 
 class _Line:
-    """The words behind the name of a command, and what they turn out to mean."""
+    """Parses the words after the name of a command, and calls the command."""
 
     def __init__(self, command: Command) -> None:
         self._command = command
@@ -128,7 +128,7 @@ class _Line:
             fail(f"'dog {self._word.title}' failed: {error}", error.exit_code)
 
     def _take_options(self, program: str, words: Sequence[str]) -> None:
-        """Converts each value as it comes, so that the first mistake on the line is the one that is reported."""
+        """Converts each value in order, so that the first mistake on the line is reported."""
         accepted = self._command.accepted()
         try:
             for option, text in getopt(program, words, list(accepted)):
@@ -152,7 +152,7 @@ class _Line:
                 raise Usage(EXIT_FAILURE)
             self._word = chosen
             needs_more = chosen.function is None or any(argument.default is ... for argument in chosen.arguments)
-            if needs_more and not any(self._arguments[:1]):  # below a nested word, an empty argument is none
+            if needs_more and not any(self._arguments[:1]):  # after a nested word, an empty argument is missing
                 raise Usage
 
     def _values(self) -> dict[str, object]:

@@ -95,7 +95,7 @@ def subject(name: str, wanted: str = "") -> Subject | None:
 
 
 def _with_added(built_in: Subject, wanted: str) -> Subject:
-    """Adds the commands of plugins. One of ours that is not installed stays only if it is wanted, to say so."""
+    """Adds the commands of plugins. An uninstalled one of ours is kept only if it is wanted, for the error message."""
     from sheepdog.plugins import plugin_names
 
     prefix = f"{built_in.name}."

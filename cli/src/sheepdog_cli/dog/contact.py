@@ -24,7 +24,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str) -> Address:
-    """:raises Quit: the host or the port is invalid; said on stderr."""
+    """:raises Quit: the host or the port is invalid; the error was printed."""
     host, port = split_address(text)
     return Address(resolve(host, _ask_local_sheep), port)
 
@@ -58,7 +58,7 @@ def resolve(text: str, otherwise: Callable[[str], str | None] | None = None) -> 
         address = host_address(text)
     except OSError as error:
         if not text or ":" in text or re.match(r"\d+\.\d", text, re.ASCII):
-            fail(f"Invalid ip address {text}")  # meant as one
+            fail(f"Invalid ip address {text}")  # the text was meant as an address
         return ask(text) or fail(
             f"Cannot resolve the host name {text}{f': {error.strerror}' if error.strerror else ''}"
         )
@@ -105,7 +105,7 @@ def contacted(address: Address | None, port: int | None) -> tuple[str, int]:
 
 
 def _local(port: int | None) -> tuple[str, int | None]:
-    """Where the sheep of this host listens that has the port; any port if that is None."""
+    """The address of this host's sheep, if it listens on ``port`` or that is ``None``; otherwise the default host."""
     try:
         own_host, own_port = local_sheep()
     except ValueError as error:
@@ -132,7 +132,7 @@ def open_session(
     """A session with the sheep that the options name. It connects with its first request.
 
     :param connect: makes the sockets; by default they are made with the certificate.
-    :raises Quit: the options cannot be used; said on stderr.
+    :raises Quit: the options cannot be used; the error was printed.
     """
     with reporting(ConfigError, "The certificate cannot be used", EXIT_USAGE):
         connect = connect or opener(certificate)

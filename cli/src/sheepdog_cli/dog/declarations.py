@@ -61,7 +61,7 @@ class Parameter(NamedTuple):
     """One parameter of a command's function.
 
     :param option: its spelling and help; ``None`` for an argument.
-    :param place: what stands for an argument in the synopsis.
+    :param place: the placeholder of an argument in the synopsis.
     :param many: it is a list: the option may be repeated, or the argument takes all remaining words.
     :param convert: makes the value from a word. Raises ``Quit`` for a bad one, after saying why.
     """
@@ -190,7 +190,7 @@ def read(info: CommandInfo | TyperInfo, title: str) -> Command:
 
 
 def _setting(group: TyperInfo, key: str) -> Any:  # Any: each setting has its own type
-    """What ``add_typer`` or else ``Typer`` was given. Typer's placeholders for its defaults are false."""
+    """The setting given to ``add_typer``, or else to ``Typer``. Typer's placeholders for its defaults are false."""
     assert group.typer_instance is not None
     return getattr(group, key) or getattr(group.typer_instance.info, key) or None
 

@@ -11,7 +11,7 @@ from sheepdog_cli.dog.session import complain
 
 
 def follow(api: Client, job: Job, *, quiet: bool) -> Job:
-    """Returns the job when it is done, and says why it waits."""
+    """Waits for the job and returns it. Meanwhile it shows the progress, and what may delay the job."""
     progress, told = Progress(0, count=True), {job.what}
     obstacles = Obstacles(api, progress, f"the {job.what}")
 

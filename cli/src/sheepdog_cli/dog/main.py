@@ -25,7 +25,7 @@ def main() -> None:
 
         sys.exit(completion.set_up(sys.argv[1:]) if setting_up else completion.complete())
     for stream in (sys.stdout, sys.stderr):
-        # Names are bytes; those that are no text must come out as they went in.
+        # Names are bytes, and those that are not valid text must be printed unchanged.
         stream.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]  # text streams of a process have it
     protect_terminal()
     try:
@@ -34,7 +34,7 @@ def main() -> None:
     except BrokenPipeError:
         from sheepdog_cli.dog.session import EXIT_SYSTEM
 
-        # Whoever read our output left. Python would complain once more while it shuts down.
+        # The reader closed the pipe. Without this, Python would report the error again when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = EXIT_SYSTEM
     except KeyboardInterrupt:

@@ -46,13 +46,13 @@ def settings(call: Call, subject: str) -> dict[bytes, tuple[int, str]]:
 
 
 def change_settings(call: Call, changes: Iterable[Change]) -> None:
-    """:raises Changed: one of them has another version by now."""
+    """:raises Changed: the version of one of the settings has changed meanwhile."""
     for batch in batches(changes):
         Client(call).send_command(commands.Set(changes=[list(change) for change in batch]))
 
 
 def users(call: Call, name: bytes, selector: Selector = NO_SELECTOR) -> list[str]:
-    """Who has the volume or snapshot open. A sheep that knows no management commands names nobody."""
+    """The clients that have the volume or snapshot open. Empty if the sheep knows no management commands."""
     with suppress(SheepTooOld):
         return list(
             Client(call).send_command(commands.Users(name=name, id=selector.snap_id, tag=selector.tag))["users"]

@@ -21,7 +21,7 @@ NO_NAMES = HostNames({})
 
 
 def hostnames(address: str, connect: Connect) -> dict[str, str]:
-    """The host name of each node, as that sheep knows them even without a quorum. Empty if it does not tell."""
+    """The host name of each node, which that sheep knows even without a quorum. Empty if the request fails."""
     with suppress(TransportError, ProtocolError), Connection(address, connect=with_timeout(connect, ANSWER_S)) as sheep:
         response = sheep.request(HEALTH, variant=Detail.HOSTNAMES.pack(), data_length=REPORT_BYTES_MAX)
         if response.result == Result.SUCCESS:

@@ -28,5 +28,5 @@ def delete(session: Session, name: VolumeName) -> None:
 def _request(session: Session, opcode: int, name: str) -> None:
     result = session.result(opcode, variant=bytes(32), body=name_bytes(name) + b"\0")
     if result != Result.SUCCESS:
-        # The text says "create" for both; scripts know it so.
+        # The text says "create" for both commands, because scripts expect that.
         fail(f"failed to create nfs {name}, {describe(result)}", EXIT_SYSTEM)

@@ -1,4 +1,4 @@
-"""The operation log: who did what with dog."""
+"""The operation log, which records the command lines of dog."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sheepdog_cli.dog.session import complain
 
 
 def log_invocation(argv: Sequence[str]) -> None:
-    """The command line was recorded in the file that ``SHEEPDOG_DOG_LOG_PATH`` names, else in the system log."""
+    """Records the command line in the file that ``SHEEPDOG_DOG_LOG_PATH`` names, or else in the system log."""
     words = "".join(" " + word for word in argv)
     path = os.environ.get("SHEEPDOG_DOG_LOG_PATH")
     if path is None:

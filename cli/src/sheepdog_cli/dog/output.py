@@ -40,7 +40,7 @@ def confirm(prompt: str) -> None:
 
 
 def confirm_banner(*sentences: str) -> None:
-    """As ``confirm``, below a drawing with the sentences beside it; the last stands on the fourth line."""
+    """As ``confirm``, with a drawing of a dog beside the sentences. The last sentence is on the fourth line."""
     texts = [""] * (4 - len(sentences)) + list(sentences) + [QUESTION]
     rows = [drawn.ljust(_DOG_COLUMNS) + text for drawn, text in zip(_DOG, texts, strict=True)]
     confirm("\n".join([row.rstrip() for row in rows[:-1]] + rows[-1:]))
@@ -61,7 +61,7 @@ def print_bytes(data: bytes | bytearray | memoryview) -> None:
 
 
 class Progress:
-    """A bar on the terminal; nothing at all when nobody looks there."""
+    """A progress bar, which is shown only on a terminal."""
 
     def __init__(self, total: int, *, count: bool = False, data_on_stdout: bool = False) -> None:
         """:param count: the numbers are objects, not bytes.
@@ -73,7 +73,7 @@ class Progress:
         self._count = count
         self._stream = sys.stderr if data_on_stdout else sys.stdout
         self._shown = sys.stdout.isatty() != data_on_stdout and self._stream.isatty()
-        self._open = False  # the line was begun and not ended
+        self._open = False  # the bar's line has no newline yet
 
     def __enter__(self) -> Progress:
         return self
@@ -87,7 +87,7 @@ class Progress:
     def set(self, done: int) -> None:
         """``done`` of ``total``; the line ends when both are equal."""
         if self.done == done == self.total:
-            return  # shown, and the line ended
+            return  # the final bar has been printed
         self.done = done
         if not self._shown or not self.total:
             return
@@ -103,7 +103,7 @@ class Progress:
         self._stream.flush()
 
     def shared_with(self, job: JobReporter) -> Callable[[int, int], None]:
-        """Called with what is done and the total, which ``dog cluster jobs`` shows then as well."""
+        """A callback for (done, total) that updates both the bar and the job that ``dog cluster jobs`` shows."""
 
         def tell(done: int, total: int) -> None:
             job.total = self.total = total
@@ -113,7 +113,7 @@ class Progress:
         return tell
 
     def end(self) -> None:
-        """Nothing more comes: the line ends, also where less was moved than had been expected."""
+        """Ends the bar's line, also if the total was not reached."""
         if self._open:
             self._open = False
             self._stream.write("\n")

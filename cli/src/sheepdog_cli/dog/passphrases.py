@@ -1,5 +1,7 @@
-"""Passphrases of encrypted vdis: from where an option says, or from the person at the terminal. Never from the words of
-the command line, which everybody on the host can read."""
+"""Gets the passphrases of encrypted volumes, from the source that an option names or from the terminal.
+
+A passphrase is never an argument, because every user of the host can read a command line.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def passphrase(source: str | None, name: str, question: str, *, option: str = OP
     :param name: of the volume or repository; a directory or a program has a passphrase for each name.
     :param question: for the prompt, as ``Passphrase of VDI x``.
     :param new: it is typed twice.
-    :raises Quit: there is none; said on stderr.
+    :raises Quit: no passphrase was obtained; the error was printed.
     """
     from sheepdog.encryption.passphrases import Passphrases, passphrase_bytes
 
@@ -77,7 +79,7 @@ def header_of(inode: volume.Inode) -> Header | None:
     except volume.ObjectReadError as error:
         if record_of(inode) == ENCRYPTED:
             fail(f"VDI {shown} is encrypted, and its header cannot be read: {error}")
-        return None  # it passes for a plain one: what is done with it then fails, or saves what is left
+        return None  # treated as unencrypted: the command then fails, or saves what is left
     except TransportError:
         raise Quit(EXIT_FAILURE) from None
     except InvalidParameters as error:
@@ -85,11 +87,11 @@ def header_of(inode: volume.Inode) -> Header | None:
 
 
 def unlocked(inode: volume.Inode, header: Header, source: str | None, given: bytes | None = None) -> tuple[int, bytes]:
-    """(number of the key slot, the vdi's key).
+    """Unlocks the volume, and returns the number of the key slot and the volume's key.
 
     :param source: the value of ``--passphrase-file``.
     :param given: the passphrase, if it was asked for already.
-    :raises Quit: the passphrase is wrong; said on stderr.
+    :raises Quit: the passphrase is wrong; the error was printed.
     """
     from sheepdog.client.plain import unlock
 
@@ -114,6 +116,6 @@ def not_encrypted(shown: str) -> NoReturn:
 
 
 def warn_of_loss(session: Session, shown: str) -> None:
-    """Said before there is anything to lose."""
+    """Warns that the data is lost with the passphrase. Call this before the volume holds data."""
     complain(f"If you lose the passphrase of VDI {shown}, its data cannot be recovered.")
     complain(f"To add a spare passphrase: dog vdi key add{session.target} {shlex.quote(shown)}")

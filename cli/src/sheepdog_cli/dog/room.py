@@ -44,12 +44,12 @@ def check_room(
     pauses: bool = True,
     **options: Any,  # Any: those of ``plan_copy``
 ) -> None:
-    """Returns if the command is to copy its data. A sheep that cannot tell lets it start.
+    """Returns if the command may copy its data. It also may if the sheep cannot estimate the space.
 
     :param what: follows "Failed to" in a message.
     :param sizes: the bytes of guests, by their redundancy. A single one may be empty, for the cluster's default.
     :param pauses: the command uses ``room_guard``.
-    :raises Quit: the data does not fit, which is said on stderr; or with 0, after a dry run.
+    :raises Quit: the data does not fit, and the error was printed; or with 0, after a dry run.
     """
     if skip and not dry_run:
         return
@@ -82,7 +82,7 @@ def _as_one(sizes: Mapping[str, int]) -> tuple[str, int]:
 
 
 def room_guard(call: Call, progress: Progress | None = None, disk_class: str = "") -> RoomGuard:
-    """A guard that tells on stderr when it pauses the work."""
+    """A guard that reports on stderr when it pauses the work."""
 
     def say(text: str) -> None:
         if progress is not None:

@@ -1,6 +1,6 @@
-"""What a command of dog works with: the sheep it talks to, and how it ends.
+"""The connections of a command of dog to the sheep, and the ways in which a command ends.
 
-Messages that many commands share are printed here, in the words that scripts know.
+Messages that many commands share are printed here, in the wording that scripts expect.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ EXIT_USAGE = 64
 EXIT_DAEMON_REFUSED = 255
 
 
-REQUEST_ERRORS = (RequestError, ProtocolError, TransportError)  # refused, answered with nonsense, or unanswered
+REQUEST_ERRORS = (RequestError, ProtocolError, TransportError)  # refusal, malformed answer, or no answer
 CONNECT_ATTEMPTS = 2
 SIDE_BY_SIDE = 32  # connections that are made at once
 
@@ -60,7 +60,7 @@ class Usage(Quit):
 
 
 def complain(text: str) -> None:
-    """One line on stderr, after everything that stdout got before. A name in it cannot begin another line."""
+    """Prints one line on stderr, after flushing stdout. Control characters are escaped, so a name cannot add a line."""
     sys.stdout.flush()
     sys.stderr.write(printable(text, "\t", terminal=sys.stderr.isatty()) + "\n")
     sys.stderr.flush()
@@ -80,7 +80,7 @@ def fail(text: str | None, code: int = EXIT_FAILURE) -> NoReturn:
 
 
 def misuse(*lines: str, advice: str | None = None) -> NoReturn:
-    """The lines on stderr, the usage on stdout, exit 64. Only a terminal gets the advice."""
+    """Prints the lines on stderr and the usage on stdout, and exits with 64. Only a terminal gets the advice."""
     for line in lines:
         complain(line)
     if advice:
@@ -116,8 +116,8 @@ def classic_words(error: SheepdogError) -> str:
     return describe(Result.EIO if isinstance(error, TransportError | ProtocolError) else error.result)
 
 
-def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  # Any: what CBOR can say
-    """The CBOR map of an answer; ``None`` if it is none."""
+def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  # Any: CBOR values
+    """The CBOR map in an answer; ``None`` if the answer is not a valid map."""
     import cbor2
 
     try:
@@ -130,8 +130,8 @@ def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  
 class Session:
     """One invocation of dog.
 
-    Connections are kept by address and made when first needed. A request that finds no sheep says so on stderr and
-    raises ``TransportError``; the command then adds its own line.
+    Connections are kept by address and made when first needed. If a request cannot reach its sheep, the session prints
+    that on stderr and raises ``TransportError``; the command then adds its own line.
     """
 
     def __init__(
@@ -152,18 +152,18 @@ class Session:
         self.port = port
         self.address = format_address(host, port)
         self.nodes: tuple[Node, ...] = ()
-        self.mode: VnodeMode  # what the vnodes of the cluster belong to; known with its nodes
+        self.mode: VnodeMode  # whether vnodes belong to nodes or disks; set by ``load_nodes``
         self.epoch = 0
         self.connect = connect
         self.connections: dict[str, Connection] = {}
         self._reached = False
         self._hinted = False
-        self._unreachable: dict[str, ConnectError] = {}  # found out by _reach_all, not said yet
+        self._unreachable: dict[str, ConnectError] = {}  # found by _reach_all, not yet reported
 
     def open(self, address: str | None = None) -> Connection:
-        """A connection of the caller's own, to the contacted sheep or another.
+        """Opens a separate connection for the caller, to the contacted sheep or another.
 
-        :raises ConnectError: after saying so on stderr.
+        :raises ConnectError: the connection failed; the error was printed.
         """
         address = address or self.address
         for attempt in range(CONNECT_ATTEMPTS):
@@ -174,13 +174,13 @@ class Session:
             except ConnectError as error:
                 complain(str(error))
                 if attempt == CONNECT_ATTEMPTS - 1 or isinstance(error.__cause__, TimeoutError):
-                    raise  # who does not answer is not waited for once more
+                    raise  # a timeout is not retried
         raise AssertionError("unreachable")
 
     def _reach_all(self) -> None:
-        """There is a connection to every node that has none yet, or it is known why not.
+        """Connects in parallel to all nodes that have no connection yet, and records the failures.
 
-        A command that asks one other node asks them all: so dead hosts cost the wait for one, not for each.
+        A command that asks one other node asks them all, so several dead hosts cost only one timeout.
         """
         from concurrent.futures import ThreadPoolExecutor
 
@@ -201,7 +201,7 @@ class Session:
     def call(self, opcode: int, *, node: Node | None = None, **fields: Any) -> Response:  # Any: Connection.request
         """The answer of the contacted sheep, or of ``node``.
 
-        :raises TransportError: no sheep there, or it died; said on stderr already.
+        :raises TransportError: the sheep is unreachable or the connection broke; the error was printed.
         """
         response = self._speak(node, lambda connection: connection.request(opcode, **fields))
         if response.result == Result.VER_MISMATCH and not self._hinted:
@@ -217,7 +217,7 @@ class Session:
         return self._speak(None, lambda connection: connection.read_all(reads, flags=flags))
 
     def is_private(self) -> bool:
-        """Nobody can listen to what the contacted sheep is told.
+        """Whether the connection to the contacted sheep is safe from eavesdropping.
 
         :raises TransportError: as ``call``.
         """
@@ -241,12 +241,12 @@ class Session:
         try:
             return ask(connection)
         except KeyboardInterrupt:
-            connection.close()  # the answer is still on its way; who cleans up takes another connection
+            connection.close()  # the answer is still outstanding, so cleanup code needs a new connection
             del self.connections[address]
             raise
         except (ConnectionLost, ProtocolError) as error:
             classic, _, cause = str(error).partition("; ")
-            complain(classic)  # scripts know this line
+            complain(classic)  # scripts match this line
             if cause:
                 complain(cause)
             connection.close()
@@ -268,7 +268,7 @@ class Session:
             return Result.EIO
 
     def simple(self, opcode: int, *, node: Node | None = None, **fields: Any) -> Response:  # Any: as above
-        """As ``call``; a refusal is said on stderr.
+        """As ``call``, but a refusal is printed on stderr and raised.
 
         :raises RequestError: the sheep refused.
         """
@@ -296,7 +296,7 @@ class Session:
 
 
 def pad(text: str, width: int) -> str:
-    """The text in a column of that width; to the right of it if ``width`` is negative.
+    """The text padded to that width; it is right-aligned if ``width`` is negative.
 
     The width counts the cells of a terminal, and elsewhere bytes, as printf does.
     """
@@ -313,7 +313,7 @@ def column_width(texts: Iterable[str], usual: int) -> int:
 def name_bytes(text: str) -> bytes:
     """A vdi name, tag or key as it is stored, without the NUL.
 
-    :raises Quit: longer than a name can be; said on stderr. Cut, it could be that of something else.
+    :raises Quit: it is too long; the error was printed. Truncated, it could name something else.
     """
     raw = os.fsencode(text)
     if len(raw) > NAME_BYTES_MAX:
@@ -322,7 +322,7 @@ def name_bytes(text: str) -> bytes:
 
 
 def name_text(raw: bytes) -> str:
-    """The stored form for people, without control characters."""
+    """A stored name for display, with its control characters escaped."""
     return as_text(os.fsdecode(raw))
 
 

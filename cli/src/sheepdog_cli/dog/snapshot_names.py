@@ -44,7 +44,7 @@ def resolve(session: Session, command: Command, values: dict[str, Any]) -> None:
     if "snapshot" not in selectors or first is None or first.declared.default.autocompletion is not volume_names:
         return
     names = [name for name in (values[first.name] or () if first.many else [values[first.name]]) if name]
-    with suppress(TransportError):  # the command meets it again, and ends in its own way
+    with suppress(TransportError):  # the command hits the error again, and reports it
         if values[selectors["snapshot"]] is NO_SELECTOR:
             found = [_split(session, name) for name in names]
             snapshots = {snapshot for _, snapshot in found}

@@ -66,7 +66,7 @@ class Examiner:
         self._gone: Sequence[tuple[str, int]] = ()  # in that view
 
     def facts(self, sample: Sample) -> Facts:
-        """What cannot be found out is left out. A missing count is a finding of its own."""
+        """The facts that are available; the others are left out. A missing census is reported as a problem."""
         facts, running = Facts(members=sample.members), serving(sample.members)
         if not running:
             return facts

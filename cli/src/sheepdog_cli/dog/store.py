@@ -1,4 +1,4 @@
-"""``dog store``: looks into the directories of stopped nodes, without a cluster and without changing them."""
+"""``dog store``: inspects the directories of stopped nodes, without a cluster and without changing them."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from sheepdog_cli.dog.contact import open_session
 from sheepdog_cli.dog.session import Quit
 from sheepdog_cli.reach import with_timeout
 
-VOLUMES_MAX = 1000  # a shell does not show more, and nobody waits for more
+VOLUMES_MAX = 1000  # a shell shows no more, and reading more would take too long
 TIMEOUT_S = 2.0
 
 

@@ -1,4 +1,4 @@
-"""Keeps what dog prints from steering the terminal. Names, labels and messages of sheep are written by other people."""
+"""Escapes control characters in dog's output, because names, labels and the messages of sheep are untrusted."""
 
 from __future__ import annotations
 

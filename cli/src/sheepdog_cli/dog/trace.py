@@ -1,4 +1,4 @@
-"""``dog trace``: what a sheep did, by request (``sheepdog.daemon.requests.tracing``), or by function in an original.
+"""``dog trace``: traces a sheep by request (``sheepdog.daemon.requests.tracing``), or the original by function.
 
 The buffer that ``disable`` fetches is an array of 80-byte items: i32 kind (0 entry, 1 return), thread name (20 bytes),
 i32 depth, function name (36 bytes), then two u64, the times of entry and return in nanoseconds.
@@ -64,7 +64,7 @@ def _fetch(session: Session) -> None:
                     admin.expect(response)
                     return
                 if not response.body:
-                    return  # a sheep that has never recorded anything would say that for ever
+                    return  # a sheep that has never recorded anything would answer AGAIN forever
 
 
 @app.command("status", context_settings=classic("aph"))

@@ -1,4 +1,4 @@
-"""Much data on its way: several threads at work, a bar on the terminal, and a row in ``dog cluster jobs``."""
+"""Bulk transfers: worker threads, a progress bar on the terminal, and a row in ``dog cluster jobs``."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from sheepdog_cli.dog.output import Progress
 
 WORKERS = 8
 SHOW_S = 0.2
-END_S = 2.0  # for what the others have under way after an error
+END_S = 2.0  # how long to wait for the other threads after an error
 
 T = TypeVar("T")
 
 
 class Meter:
-    """How far it is."""
+    """Tracks the progress of a transfer, for the progress bar and the job."""
 
     def __init__(self, job: JobReporter, *, data_on_stdout: bool = False) -> None:
         self._job = job
@@ -39,7 +39,7 @@ class Meter:
             self._progress.end()
 
     def advance(self, amount: int) -> None:
-        """Any thread may say so."""
+        """Adds to the progress. Any thread may call this."""
         with self._lock:
             self._job.done += amount
 
@@ -47,14 +47,14 @@ class Meter:
         self._progress.set(min(self._job.done, self._progress.total))
 
     def complete(self) -> None:
-        """All of it is done; holes at the end were nobody's work."""
+        """Sets the progress to the total, because no chunk accounts for trailing holes."""
         self._job.done = self._progress.total
 
 
 def side_by_side(pieces: Iterator[T], work: Callable[[T], None], meter: Meter, *, workers: int = WORKERS) -> None:
-    """``work`` was done to each piece, by several threads; one at a time asks ``pieces`` for the next.
+    """Calls ``work`` for each piece, in several threads. Only one thread at a time advances ``pieces``.
 
-    After an error, which is raised here, no piece is begun. Ctrl-C is one.
+    After an error or Ctrl-C no further piece is started, and the error is raised here.
     """
     lock = threading.Lock()
     stopped = threading.Event()
@@ -74,7 +74,7 @@ def side_by_side(pieces: Iterator[T], work: Callable[[T], None], meter: Meter, *
             errors.append(error)
             stopped.set()
 
-    # They must not keep the process when it ends while one of them waits for a pipe.
+    # Daemon threads, so that one that is blocked on a pipe cannot keep the process alive.
     threads = [threading.Thread(target=run, name="transfer", daemon=True) for _ in range(workers)]
     try:
         for thread in threads:

@@ -26,8 +26,8 @@ def usage(command: Command, word: Command, *, asked: bool) -> str:
     """The usage block of a command.
 
     :param word: the last nested word that was recognized, or the command.
-    :param asked: it is for ``--help``, fits 80 columns, and ends with the examples. After a mistake a script gets the
-        original's to the byte.
+    :param asked: it is for ``--help``, fits 80 columns, and ends with the examples. After a mistake, a script gets
+        exactly the original's text.
     """
     options, inner, narrow = command.options(), word.nested, asked or sys.stdout.isatty()
     words = ["Usage: dog", word.title]

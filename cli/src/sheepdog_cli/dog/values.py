@@ -15,7 +15,7 @@ U64_MAX = (1 << 64) - 1
 
 
 class Selector:
-    """Which snapshot: by id (then ``tag`` is empty) or by tag (then ``snap_id`` is 0). False where it names none.
+    """Selects a snapshot by id (``tag`` is empty) or by tag (``snap_id`` is 0). It is false if it selects none.
 
     ``digits`` is the id as it was typed: where no snapshot has that id, it may be the tag of one.
     """
@@ -80,7 +80,7 @@ def parse_index(text: str) -> int:
 
 
 def parse_oid(text: str) -> int | None:
-    """A 64-bit number in hex, with or without ``0x``; None if it is none."""
+    """A 64-bit number in hex, with or without ``0x``; ``None`` if the text is invalid."""
     if not re.fullmatch(r"(0[xX])?[0-9a-fA-F]+", text):
         return None
     oid = int(text, 16)

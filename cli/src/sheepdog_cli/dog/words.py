@@ -1,7 +1,7 @@
 """The words of a command line, brought into the order and number that a subcommand expects.
 
 People type options first (``dog -p 7001 vdi list``), sizes as dog prints them (``20 GB``), and a snapshot's tag without
-its ``-s``. What can only mean one thing is understood; a word that nobody takes is an error, never dropped in silence.
+its ``-s``. Unambiguous variants are accepted. A surplus word is an error, and is never ignored.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ def join_units(arguments: Sequence[str]) -> list[str]:
 
 
 def refuse_rest(command: Command, word: Command, given: Container[str], arguments: Sequence[str], target: str) -> None:
-    """There are no more arguments than the command takes. Empty ones (``"$UNSET"``) are not counted.
+    """Refuses more arguments than the command takes. Empty ones (``"$UNSET"``) are not counted.
 
     :param word: the nested word that takes the arguments, or the command itself.
     :param given: the long names of the options on the command line.
     :param target: the options that choose the sheep, for the command that the error proposes.
-    :raises Usage: there are; said on stderr, with what was probably meant.
+    :raises Usage: there are too many; the error was printed, with what was probably meant.
     """
     takes = len(word.arguments)
     rest = [one for one in arguments[takes:] if one]

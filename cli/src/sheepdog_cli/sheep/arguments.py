@@ -1,4 +1,4 @@
-"""What the options of ``sheep`` mean: each is checked, and together they are the configuration of the daemon."""
+"""Validates the options of ``sheep``, and builds the configuration of the daemon from them."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Refused(Exception):
 
 
 class Asked(Exception):
-    """The command line asks for this text, and for nothing else."""
+    """The command line asks only for this text: the help or the version."""
 
 
 def _refuse(*lines: str) -> NoReturn:
@@ -104,9 +104,9 @@ class Arguments:
         self.plugins: dict[str, str] = {}
 
     def take(self, option: Option, text: str) -> None:
-        """One more option, with its argument.
+        """Applies one option with its argument.
 
-        :raises Refused: it is wrong, or does not go with an earlier one.
+        :raises Refused: it is wrong, or conflicts with an earlier one.
         :raises Asked: it is ``--help`` or ``--version``.
         """
         if option.name in FRONT_ENDS:
@@ -119,7 +119,7 @@ class Arguments:
             self._flag(option.name)
 
     def outweigh(self, file: str, *, empty: bool) -> None:
-        """All options so far are those of ``file``; where later ones could only add something, they replace it."""
+        """Marks all options so far as those of ``file``. Later options that would normally add to them replace them."""
         self.file, self.file_is_empty = file, empty
         self.front_ends_weaker, self.front_ends = self.front_ends, []
         self.log_place_weaker = True
@@ -142,7 +142,7 @@ class Arguments:
             )
 
     def config(self) -> SheepConfig:
-        """What all options together say."""
+        """The configuration that results from all options."""
         path, *others = self.paths or self.default_paths or (DEFAULT_PATH,)
         replaced = {front_end.name for front_end in self.front_ends}
         kept = [front_end for front_end in self.front_ends_weaker if front_end.name not in replaced]
@@ -202,7 +202,7 @@ class Arguments:
         self._check_vnodes()
 
     def on_config(self, _: str) -> None:
-        """Nothing more: the file was read before all other options."""
+        """Does nothing, because the file was read before all other options."""
 
     # --- numbers and addresses ---
 
@@ -425,11 +425,11 @@ def holds_store(directory: str) -> bool:
 
 
 def _words(text: str, option: str) -> Iterator[tuple[str, str]]:
-    """(key, value) for each word of a list option. A word without a known key is refused when its turn comes.
+    """(key, value) for each word of a list option. A word without a known key is refused when it is reached.
 
     Keys may have any letter case. Blanks around a word or a value are ignored, except in the name of a directory.
     """
-    for word in filter(None, text.split(",")):  # as strtok: commas too many do no harm
+    for word in filter(None, text.split(",")):  # as with strtok, extra commas are ignored
         key = next((key for key in LIST_KEYS[option] if word.lstrip().lower().startswith(key)), None)
         if key is None:
             _refuse(f"invalid option {word}")

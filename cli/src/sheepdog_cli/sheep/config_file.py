@@ -1,10 +1,10 @@
 """The file of ``sheep --config``: the options of the command line in TOML.
 
-A key is the long name of an option, and what may stand behind it follows from the option table. Each value becomes the
-text that the command line would have, so both are checked in one place. ``directory`` and ``disks`` stand for PATH.
+A key is the long name of an option, and the option table determines the type of its value. Each value becomes the text
+that the command line would have, so both are checked in one place. ``directory`` and ``disks`` stand for PATH.
 
-Relative paths are meant from the directory of the file. Which words of plugins are paths is known to them alone; there
-a path is what begins with ``./`` or ``../``.
+Relative paths start at the directory of the file. Only a plugin knows which of its options are paths, so there a value
+counts as a path if it begins with ``./`` or ``../``.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Wrong(Exception):
 
 
 def apply(path: str, arguments: Arguments) -> None:
-    """``arguments`` has what the file says, and later options outweigh that.
+    """Applies the settings of the file to ``arguments``. Later options override them.
 
     :raises Refused: the file cannot be read, or something in it is wrong; the message has the file and the line.
     """
@@ -79,7 +79,7 @@ def apply(path: str, arguments: Arguments) -> None:
     arguments.outweigh(path, empty=not settings)
 
 
-def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: whatever stands in the file
+def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: a TOML value
     """What the command line would have as PATH, one for each sheep."""
     bases = settings[DIRECTORY]
     if isinstance(bases, list):
@@ -95,8 +95,8 @@ def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: whate
 def line_of(text: str, *keys: str) -> int:
     """The line on which a setting begins, from 1.
 
-    The parser does not tell. But a TOML text that is cut off behind a setting is one, too, and cut off within a setting
-    it is none: so a setting begins where the last text ended that was still without it.
+    The parser reports no positions. But TOML that is cut off after a setting is valid, and TOML that is cut off inside
+    a setting is not. So a setting begins after the longest valid prefix that lacks it.
     """
     lines = text.split("\n")
     begin = 1
@@ -131,7 +131,7 @@ def _syntax(path: str, text: str, message: str) -> str:
     return f"{path}:{line}: {reason} at column {column}{hint}"
 
 
-def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  # Any: whatever stands in the file
+def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  # Any: a TOML value
     if key == DIRECTORY:
         for place in value if isinstance(value, list) and value else [value]:
             _check_place(place, "a directory as a quoted string", key)
@@ -156,7 +156,7 @@ def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  
         raise _Wrong(f"there is no such option; {_nearest(key, KEYS)}", key)
 
 
-def _check_place(value: Any, wanted: str, key: str) -> None:  # Any: whatever stands in the file
+def _check_place(value: Any, wanted: str, key: str) -> None:  # Any: a TOML value
     if not isinstance(value, str) or not value:
         raise _Wrong(f"expects {wanted}, not {_kind(value)}", key)
     if "," in value or "\0" in value:
@@ -164,16 +164,16 @@ def _check_place(value: Any, wanted: str, key: str) -> None:  # Any: whatever st
 
 
 def _nearest(key: str, known: tuple[str, ...]) -> str:
-    """What was probably meant by an unknown key; all if nothing is near."""
+    """A hint for an unknown key: the most similar known key, or all of them if none is similar."""
     name = key.lower().replace("_", "-")
     found = [_OTHER_NAMES[key]] if _OTHER_NAMES.get(key) in known else get_close_matches(name, known, 1)
     return f"did you mean {found[0]}?" if found else f"known: {', '.join(sorted(known))}"
 
 
-# ---- what stands behind a key
+# ---- values
 
 
-def _texts(option: Option, value: Any) -> list[str]:  # Any: whatever stands in the file
+def _texts(option: Option, value: Any) -> list[str]:  # Any: a TOML value
     """The arguments that the command line would have, one for each time that the option would be given."""
     if not option.argument:
         if not isinstance(value, bool):
@@ -184,7 +184,7 @@ def _texts(option: Option, value: Any) -> list[str]:  # Any: whatever stands in 
     return [_text(option, value)]
 
 
-def _text(option: Option, value: Any) -> str:  # Any: whatever stands in the file
+def _text(option: Option, value: Any) -> str:  # Any: a TOML value
     number = isinstance(value, int) and not isinstance(value, bool)
     if option.argument in NUMBERS:
         if not number:
@@ -202,7 +202,7 @@ def _text(option: Option, value: Any) -> str:  # Any: whatever stands in the fil
     raise _Wrong(f"expects {wanted}, not {_kind(value)}", option.name)
 
 
-def _word(option: Option, key: str, value: Any) -> str:  # Any: whatever stands in the file
+def _word(option: Option, key: str, value: Any) -> str:  # Any: a TOML value
     """One word of a list; empty for a flag that is false."""
     words = LIST_KEYS.get(option.name)
     known = tuple(word.rstrip("=") for word in words or ())
@@ -222,8 +222,8 @@ def _word(option: Option, key: str, value: Any) -> str:  # Any: whatever stands 
     return f"{key}={value}"
 
 
-def _kind(value: Any) -> str:  # Any: whatever stands in the file
-    """What it is, in words that the writer of the file knows."""
+def _kind(value: Any) -> str:  # Any: a TOML value
+    """Describes the value for an error message, in the terms of TOML."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str):

@@ -1,7 +1,7 @@
 """The log of the daemon: three line formats, a file that rotates, the system log, or stderr.
 
 Everything goes through the standard library's root logger, so plugins and libraries end up in the same log. The level
-in force is the root logger's. Of libraries, what is meant for debugging them is left out.
+in force is the root logger's. The debug messages of libraries are left out.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sheepdog.plugins import plugin_packages
 from sheepdog.toolkit import audit
 
 ROTATE_BYTES = 500 * 1000 * 1000
-ROOM_BYTES = 32 << 20  # of the disk, or a fortieth of a small one, are not for the log: half of what objects leave
+ROOM_BYTES = 32 << 20  # the log leaves this free, or 1/40 of a small disk: half of what objects leave free
 AUDIT_NAME = "audit.log"
 MAIN_THREAD_NAME = "main"
 
@@ -63,7 +63,7 @@ class DefaultFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line, with the keys, their order and the spacing that log readers know."""
+    """One JSON object per line, with the keys, their order and the spacing that log parsers expect."""
 
     def __init__(self, port: int) -> None:
         super().__init__()
@@ -83,11 +83,11 @@ class JsonFormatter(logging.Formatter):
 
 
 class LibraryFilter(logging.Filter):
-    """Below INFO only we and the plugins are heard: libraries tell of themselves (kazoo of each heartbeat)."""
+    """Below INFO, passes only the records of Sheepdog and its plugins. Libraries are noisy: kazoo logs heartbeats."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._heard = {"sheepdog": True, "sheepdog_cli": True}  # package -> whether it is
+        self._heard = {"sheepdog": True, "sheepdog_cli": True}  # package -> whether its records pass
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno >= logging.INFO:
@@ -107,15 +107,15 @@ def _raw_message(formatter: logging.Formatter, record: logging.LogRecord) -> str
 
 
 def _message(formatter: logging.Formatter, record: logging.LogRecord) -> str:
-    """Names in it cannot steer a terminal. Nor can they forge a record, because further lines are indented."""
+    """The message, with control characters escaped. Further lines are indented, so a name cannot forge a record."""
     return inert(_raw_message(formatter, record), keep="\n\t").replace("\n", "\n  ")
 
 
 class RotatingFile(logging.Handler):
-    """Appends to a file, which is renamed with the time and begun anew at ``ROTATE_BYTES`` or when asked to.
+    """Appends to a file, and rotates it at ``ROTATE_BYTES`` or on request. The old file gets the time in its name.
 
-    The sheep needs the last space of the disk more than we do: without ``room_bytes`` of it, lines are left out, and
-    their number is logged when there is space again.
+    The sheep needs the last free space of the disk more than the log does. With less than ``room_bytes`` free, lines
+    are dropped, and their number is logged when there is space again.
     """
 
     def __init__(self, path: str, *, room_bytes: int = ROOM_BYTES) -> None:
@@ -137,7 +137,7 @@ class RotatingFile(logging.Handler):
         except Exception:
             self.handleError(record)
             return
-        # Trouble with the log is nothing to log, nor to stop for.
+        # An error of the log cannot be logged, and must not stop the sheep.
         try:
             if not self._has_room():
                 self._left_out += 1
@@ -159,13 +159,13 @@ class RotatingFile(logging.Handler):
 
     def _write(self, text: str) -> None:
         data = text.encode("utf-8", "backslashreplace")
-        while data:  # what was logged before a crash is in the file
+        while data:  # unbuffered, so that a crash loses no line
             data = data[os.write(self._fd, data) :]
 
     def rotate(self) -> None:
-        """The file has another name, and a new one is open.
+        """Renames the file, and opens a new one.
 
-        :raises OSError: there can be no new one; the old one goes on.
+        :raises OSError: that failed; logging continues in the old file.
         """
         self.acquire()
         try:
@@ -201,7 +201,7 @@ class AuditFile(logging.Handler):
 
 
 def start_audit(base: str) -> None:
-    """Audit records go to the file in this base directory."""
+    """Sends audit records to the file in this base directory."""
     logging.getLogger(audit.LOGGER).addHandler(AuditFile(os.path.join(base, AUDIT_NAME)))
 
 
@@ -227,7 +227,7 @@ def _stderr_is_journal() -> bool:
 
 
 class Stream(logging.StreamHandler[TextIO]):
-    """A stream that may lead to a full disk, or to nobody: what it does not take is left out."""
+    """A stream handler that drops what it cannot write, as when the disk is full or the pipe is closed."""
 
     def handleError(self, record: logging.LogRecord) -> None:
         if not isinstance(sys.exc_info()[1], OSError):
@@ -258,9 +258,9 @@ def start_early(config: LogConfig, port: int) -> logging.Handler:
 
 
 def start(config: LogConfig, port: int, early: logging.Handler, *, terminal: bool = False) -> RotatingFile | None:
-    """Messages go where the configuration says. Returns the file handler, if there is one, for rotation.
+    """Starts logging to the configured destination. Returns the file handler, if there is one, for rotation.
 
-    :param terminal: and to stderr, as before.
+    :param terminal: also keep logging to stderr.
     :raises OSError: the log file cannot be opened.
     """
     handler: logging.Handler

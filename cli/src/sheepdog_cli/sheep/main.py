@@ -34,8 +34,8 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
 
     The paths in it are as given; ``prepare_paths`` makes them absolute.
 
-    :raises BadUsage: said on stderr.
-    :raises Done: help or version, said on stdout.
+    :raises BadUsage: the error was printed.
+    :raises Done: the help or the version was printed.
     """
     program = os.path.basename(argv[0])
     arguments, typed = Arguments(), set()
@@ -97,7 +97,7 @@ def _config_file(program: str, words: Sequence[str]) -> str | None:
             if option.name == "config":
                 file = text
     except GetoptError:
-        return None  # said when its turn comes
+        return None  # ``parse`` reports it when it reaches that word
     return file
 
 

@@ -95,7 +95,7 @@ SETUP = {
 
 TRY = "Try 'sheep --help' for more information."
 
-# What is said on stdout when the argument of an option is missing.
+# Printed on stdout when the argument of an option is missing.
 ARGUMENT_HELP = {
     "bindaddr": """\
 -b ADDRESS   listen on this IPv4 or IPv6 address only

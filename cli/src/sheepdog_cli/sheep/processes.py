@@ -1,8 +1,8 @@
-"""Several sheep by one command: a process for each, and this one, which looks after them.
+"""Runs several sheep from one command: one process for each, and this process, which supervises them.
 
-It starts them, passes SIGTERM and SIGHUP on, and ends when all have ended. A sheep that dies, or cannot start because
-its disk is missing, is started again, later each time, and the others serve. One that ends in order stays away, as it
-would without company: the cluster was shut down, its disk failed.
+The supervisor starts them, forwards SIGTERM and SIGHUP, and exits when all have exited. If a sheep dies, or cannot
+start because its disk is missing, it is restarted with a growing delay while the others serve. A sheep that exits
+cleanly, after a cluster shutdown or the failure of its disk, is not restarted, just as a single sheep would not be.
 """
 
 from __future__ import annotations
@@ -65,15 +65,15 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
 
 
 def _log_directory(config: SheepConfig, family: list[SheepConfig]) -> str | None:
-    """Where our own log goes; ``None`` if no sheep has a directory, which was said."""
+    """The directory of the supervisor's log; ``None`` if no sheep has a usable directory, which was logged."""
     if config.log.path is not None:
         return os.path.dirname(config.log.path)
-    prepared = filter(None, map(_prepared, family))  # one that is not there now may be later
+    prepared = filter(None, map(_prepared, family))  # a directory that is missing now may appear later
     return next((one.base for one in prepared), None)
 
 
 def _prepared(config: SheepConfig) -> SheepConfig | None:
-    """With directories that exist; ``None`` if one does not, which was said."""
+    """The configuration after creating its directories; ``None`` if that failed, which was logged."""
     from sheepdog.daemon.storage.storedir import create_directory
 
     try:
@@ -93,23 +93,23 @@ class Member:
     def __init__(self, config: SheepConfig) -> None:
         self.config = config
         self.pid = 0  # none
-        self.reader = -1  # what ``Starter`` says in it
+        self.reader = -1  # the pipe to which its ``Starter`` writes
         self.listened = False  # it has opened its disks and ports
         self.ready = False  # it has been a member of the cluster
         self.failed = False  # it could not start so far
-        self.code = 0  # of its last end
+        self.code = 0  # its last exit code
         self.since_s = 0.0
         self.pause_s = PAUSE_S
         self.due_s: float | None = None  # when it is started again
 
     @property
     def living(self) -> bool:
-        """It runs, or will again."""
+        """Whether it is running, or will be restarted."""
         return bool(self.pid) or self.due_s is not None
 
     @property
     def settled(self) -> bool:
-        """Nobody need wait for its start any more."""
+        """Whether its start is over: it has joined, failed or exited."""
         return self.ready or self.failed or not self.living
 
     @property
@@ -118,12 +118,12 @@ class Member:
 
 
 class Family:
-    """All of one command."""
+    """The supervisor of all sheep of one command."""
 
     def __init__(
         self, config: SheepConfig, members: list[SheepConfig], early: logging.Handler, writer: int | None
     ) -> None:
-        """:param writer: of the process that waits for the start; ``None``: we are at a terminal."""
+        """:param writer: the pipe to the process that waits for the start; ``None`` in the foreground."""
         self._config = config
         self._members = [Member(member) for member in members]
         self._early = early
@@ -137,7 +137,7 @@ class Family:
         self._wakeup = -1
 
     def run(self) -> int:
-        """The exit code, when all have ended."""
+        """Runs until all sheep have exited, and returns the exit code."""
         pid_file = PidFile(self._config.pid_file)
         try:
             pid_file.write()
@@ -181,7 +181,7 @@ class Family:
 
     @contextmanager
     def _signals(self) -> Iterator[None]:
-        """What comes as a signal is read from ``_wakeup``."""
+        """Delivers signals as bytes on the pipe ``_wakeup``."""
         self._wakeup, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -208,7 +208,7 @@ class Family:
         member.pid, member.reader, member.since_s, member.due_s = pid, reader, time.monotonic(), None
 
     def _become(self, member: Member, writer: int, parent: int) -> int:
-        """In the new process: nothing of the old one is left but its terminal."""
+        """Runs the sheep in the forked process, after dropping all of the supervisor's state except its terminal."""
         signal.set_wakeup_fd(-1)
         for number in (*PASSED_ON, signal.SIGCHLD):
             signal.signal(number, signal.SIG_DFL)
@@ -217,17 +217,17 @@ class Family:
         logging.getLogger().handlers[:] = [self._early]
         self._log_file = None
         control = ctypes.CDLL(None).prctl
-        control(PR_SET_PDEATHSIG, signal.SIGTERM)  # none is left when this command was killed
+        control(PR_SET_PDEATHSIG, signal.SIGTERM)  # no sheep outlives a killed supervisor
         control(PR_SET_NAME, f"sheep:{member.config.port}".encode())  # for top
         if os.getppid() != parent:
             return 1
         config = _prepared(member.config)
         return 1 if config is None else run(config, self._early, writer, terminal=self._writer is None)
 
-    # ---- looking after them
+    # ---- supervision
 
     def _wait(self) -> None:
-        """Until something happens, which is then dealt with."""
+        """Waits for the next message, signal or restart time, and handles it."""
         due = [member.due_s for member in self._members if member.due_s is not None]
         timeout = max(0.0, min(due) - time.monotonic()) if due else None
         readers = {member.reader: member for member in self._members if member.reader >= 0}
@@ -242,13 +242,13 @@ class Family:
                 self._start(member)
 
     def _hear(self, member: Member) -> None:
-        """A sheep tells how its start goes on."""
+        """Reads a sheep's report on its start."""
         said = os.read(member.reader, 1 << 16)
         words, listening, ready = Starter.parse(said)
         if listening:
             member.listened = True
         if words and self._starter is not None and not self._told:
-            self._starter.tell(words)  # at a terminal it has said so itself
+            self._starter.tell(words)  # in the foreground the sheep has printed it itself
         if ready:
             member.ready = True
         if ready or not said:
@@ -281,7 +281,7 @@ class Family:
 
     def _ended(self, member: Member, code: int) -> None:
         member.pid = 0
-        member.code = code if code >= 0 else 128 - code  # as shells tell it
+        member.code = code if code >= 0 else 128 - code  # as shells report a signal
         if self._stopping:
             return
         if not code:
@@ -289,7 +289,7 @@ class Family:
             return
         member.failed = not member.ready
         if all(one.failed for one in self._members):
-            self._stop()  # whoever started them hears of it at once
+            self._stop()  # so that the starting process fails at once
             return
         if time.monotonic() - member.since_s > PAUSE_MAX_S:
             member.pause_s = PAUSE_S
@@ -301,4 +301,4 @@ class Family:
 
 
 def _noted(*_: object) -> None:
-    """The number of the signal is in the pipe already."""
+    """Does nothing: the number of the signal is already in the wakeup pipe."""

@@ -1,7 +1,7 @@
 """What differs between the sheep of one command (``sheep --processes``): each has a PATH and a port of its own.
 
-All are members of the cluster like any others, in one failure zone, which the address of their host decides. Guests
-connect to one address: front ends listen together, and the kernel deals connections out among them.
+All are ordinary members of the cluster, in one failure zone, which the address of their host determines. Guests connect
+to one address: the front ends share a port, and the kernel distributes the connections among them.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _NVME_PORT = re.compile(r"((?:advertise=)?(?:[^:=]*|\[.*\]):)?([1-9]\d*)")
 
 
 def siblings(config: SheepConfig) -> list[SheepConfig]:
-    """The sheep that ``config`` stands for, the first of them with what only one can have.
+    """The configuration of each sheep. Only the first gets what cannot be shared, such as the NBD socket.
 
-    :raises ValueError: there are not so many ports.
+    :raises ValueError: the ports would exceed the highest port number.
     """
     last = config.port + len(config.others)
     if last > PORT_MAX:
@@ -61,7 +61,7 @@ def _sibling(config: SheepConfig, number: int) -> SheepConfig:
 
 def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator[FrontEndConfig]:
     for front_end in front_ends:
-        if front_end.name == "metrics":  # of each sheep its own
+        if front_end.name == "metrics":  # each sheep has its own metrics port
             options = ",".join(_words(front_end.options))
             yield replace(front_end, options=_LAST_PORT.sub(lambda port: str(int(port[0]) + number), options))
         elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep

@@ -1,7 +1,7 @@
 """From a checked command line to a running daemon: directories, fork, lock, log, pid file.
 
-The process that was started ends when the sheep in the background is a member, or must wait for others, or cannot
-start: then with an exit code that says so. Until then it shows warnings and errors, which are in the log as well.
+The starting process exits when the sheep in the background is a member or must wait for others. If the sheep cannot
+start, it exits with an error code. Until then it shows warnings and errors, which are in the log as well.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ JOIN_S = 12.0  # from then on; drivers report after 10 s why they cannot join
 
 
 class StartError(Exception):
-    """It cannot start; the reason was logged."""
+    """The sheep cannot start; the reason was logged."""
 
 
 def start(config: SheepConfig, *, foreground: bool) -> int:
@@ -55,7 +55,7 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
 
 
 def prepare_paths(config: SheepConfig) -> SheepConfig:
-    """The base directory and the disks exist; all paths are absolute.
+    """Creates the base directory and the disk directories, and returns the configuration with absolute paths.
 
     :raises StartError: one cannot be made, or is not the one that the sheep used last; nothing was created then.
     """
@@ -90,11 +90,11 @@ def _log_lines(error: ConfigError) -> None:
 
 
 def daemonise(config: SheepConfig, work: Callable[[int], int], *, verbose: bool = False) -> int:
-    """``work(writer)`` is done in the background, by a process that ends with its result.
+    """Runs ``work(writer)`` in a background process, which exits with its result.
 
-    Two forks; the parent waits for what ``Starter`` says over ``writer``.
+    It forks twice. The parent waits for what ``Starter`` writes to ``writer``.
 
-    :param verbose: stderr gets that even if it is no terminal.
+    :param verbose: print those messages on stderr even if it is not a terminal.
     """
     reader, writer = os.pipe()
     sys.stdout.flush()
@@ -159,7 +159,7 @@ def _show(words: bytes) -> None:
 
 
 class Starter(logging.Handler):
-    """The process that started this one and waits for it: it shows warnings and errors until ``ready``."""
+    """Reports to the process that waits for this one to start, which shows warnings and errors until ``ready``."""
 
     READY = b"\0"
     LISTENING = b"\1"
@@ -172,21 +172,21 @@ class Starter(logging.Handler):
 
     def __init__(self, writer: int) -> None:
         super().__init__(logging.WARNING)
-        os.set_blocking(writer, False)  # it may have been stopped
+        os.set_blocking(writer, False)  # the reader may have been stopped
         self._writer = writer
 
     def emit(self, record: logging.LogRecord) -> None:
         self.tell((inert(record.getMessage(), keep="\n\t") + "\n").encode("utf-8", "backslashreplace"))
 
     def tell(self, words: bytes) -> None:
-        """Whoever waits for the start shows this."""
+        """Sends the bytes to the starting process."""
         try:
             os.write(self._writer, words)
         except OSError:
-            pass  # it has gone; the log has everything
+            pass  # the starting process has exited; the log has everything
 
     def ready(self, awaited: Sequence[NodeId]) -> None:
-        """The sheep is a member; the cluster waits for these others."""
+        """Reports that the sheep is a member, and that the cluster waits for these other nodes."""
         logging.getLogger().removeHandler(self)
         if awaited:
             self.tell(f"waiting for {', '.join(node.text for node in awaited)}\n".encode())
@@ -195,7 +195,7 @@ class Starter(logging.Handler):
 
 
 def detach() -> None:
-    """No terminal, no directory is held."""
+    """Releases the terminal and the working directory."""
     os.chdir("/")
     null = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
@@ -205,10 +205,10 @@ def detach() -> None:
 
 
 def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, terminal: bool) -> int:
-    """The exit code of a sheep that runs in this process until it ends.
+    """Runs a sheep in this process until it ends, and returns its exit code.
 
-    :param writer: whom to tell of the start (``Starter``); ``None``: nobody waits for it.
-    :param terminal: it stays at the terminal that it was started from.
+    :param writer: the pipe for ``Starter``; ``None`` if no process waits for the start.
+    :param terminal: stay attached to the terminal.
     """
     from sheepdog.daemon.storage.storedir import StoreDirectory
 
@@ -246,7 +246,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
 
 
 def _set_aside_unusable(base: str) -> None:
-    """The logs and the socket of the base directory get new files if the old ones cannot be used."""
+    """Renames unusable log and socket files in the base directory, so that new ones can be created."""
     for name in (LOG_NAME, sheep_log.AUDIT_NAME, "sock"):
         path = os.path.join(base, name)
         if not os.path.lexists(path) or (Path(path).is_socket() if name == "sock" else _opens(path)):
@@ -265,7 +265,7 @@ def _opens(path: str) -> bool:
 
 
 def rotate(log_file: sheep_log.RotatingFile | None) -> None:
-    """The log goes on in a new file, if it is one."""
+    """Rotates the log, if it is a file."""
     if log_file is not None:
         try:
             log_file.rotate()
@@ -294,7 +294,7 @@ def _serve(config: SheepConfig, pid_file: PidFile, starter: Starter | None) -> i
 
 
 class PidFile:
-    """The pid file: written when the sheep listens and has asked to join, removed at an orderly end."""
+    """The pid file: written when the sheep listens and has asked to join, removed at a clean exit."""
 
     def __init__(self, path: str | None) -> None:
         """:param path: ``None``: there is none to write."""
@@ -302,7 +302,7 @@ class PidFile:
         self._handle = -1
 
     def write(self) -> None:
-        """The file is locked and holds our process id.
+        """Locks the file, and writes our process id to it.
 
         :raises ConfigError: it cannot be written, or another process holds it.
         """
@@ -321,7 +321,7 @@ class PidFile:
         self._handle = handle
 
     def remove(self) -> None:
-        """Our file is gone; another process's stays."""
+        """Removes the file if this process wrote it."""
         if self._handle < 0 or self._path is None:
             return
         os.close(self._handle)

@@ -1,4 +1,4 @@
-"""Who wants to know how a sheep gets on: its pid file, the process that started it, and the service manager.
+"""Reports the state of a sheep to its pid file, to the process that started it, and to the service manager.
 
 A service manager such as systemd names a socket in the environment (``NOTIFY_SOCKET``) and understands datagrams with
 lines ``NAME=VALUE``; sd_notify(3) describes them.
@@ -24,7 +24,7 @@ class ServiceManager:
     """The socket of a service manager, or of none."""
 
     def __init__(self, address: str | None) -> None:
-        """:param address: a path, or a name behind ``@``; ``None``: there is nobody to tell."""
+        """:param address: a path, or an abstract name after ``@``; ``None`` if there is no service manager."""
         self._socket: socket.socket | None = None
         if not address:
             return
@@ -40,7 +40,7 @@ class ServiceManager:
             self._socket = wanted
 
     def tell(self, **fields: str) -> None:
-        """It knows these, if it is there."""
+        """Sends the fields to the service manager, if there is one."""
         if self._socket is None:
             return
         lines = "\n".join(f"{name}={value}" for name, value in fields.items())
@@ -50,14 +50,14 @@ class ServiceManager:
             logger.warning("failed to send %s to the service manager: %s", " ".join(fields), error)
 
     def close(self) -> None:
-        """Nothing more is told."""
+        """Closes the socket. Later notifications are dropped."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
 
 class Supervision(Supervisor):
-    """Passes on what the sheep says, to each in his own way."""
+    """Forwards the state changes of the sheep to the callbacks and to the service manager."""
 
     def __init__(self, started: Callable[[], None], ready: Callable[[Sequence[NodeId]], None] | None) -> None:
         """

@@ -17,8 +17,8 @@ class NotDone(Exception):
     """A sheep did not carry out a request. The message names the sheep and the reason."""
 
 
-def ask(session: Session, do: str, node: Node | None = None, **fields: Any) -> dict[str, Any]:  # Any: as CBOR has it
-    """The answer of the member, or of the contacted sheep.
+def ask(session: Session, do: str, node: Node | None = None, **fields: Any) -> dict[str, Any]:  # Any: CBOR values
+    """Sends the request to the member, or else to the contacted sheep, and returns the answer.
 
     :raises NotDone: it refuses, is too old, or does not answer.
     """
@@ -39,7 +39,7 @@ def ask(session: Session, do: str, node: Node | None = None, **fields: Any) -> d
 
 
 def statuses(session: Session) -> dict[Node, dict[str, Any]]:  # Any: as above
-    """What every member says of itself. The command ends if one does not answer."""
+    """The access status of every member. The command ends if one does not answer."""
     if not session.nodes:
         fail(f"{session.address} is not a cluster member at the moment; nothing was changed", EXIT_SYSTEM)
     with reporting(NotDone, "Nothing was changed", EXIT_SYSTEM):

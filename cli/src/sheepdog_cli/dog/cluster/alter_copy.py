@@ -1,4 +1,4 @@
-"""``dog cluster alter-copy``: another default number of copies."""
+"""``dog cluster alter-copy``: changes the default number of replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asks all members how they are, side by side: nobody waits for a dead one."""
+"""Asks all members for their health reports in parallel, so that a dead one does not delay the others."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SIDE_BY_SIDE = 32  # members that are asked at once
 
 
 def ask_members(session: Session) -> list[Member]:
-    """What each says, in the order of the node list; the contacted sheep alone where there is none."""
+    """The health report of each member, in the order of the node list. Without a list, that of the contacted sheep."""
     names = [node.id.text for node in session.nodes] or [session.address]
     return ask_all(session, names)
 
@@ -33,7 +33,7 @@ def ask_awaited(session: Session, members: Sequence[Member]) -> list[Member]:
 
 
 def ask_all(session: Session, names: Sequence[str], details: Detail = Detail.NONE) -> list[Member]:
-    """What each of these nodes says, in their order."""
+    """The health report of each of these nodes, in their order."""
     with ThreadPoolExecutor(min(SIDE_BY_SIDE, len(names))) as threads:
         return list(threads.map(partial(_ask, session, details), names))
 

@@ -17,7 +17,7 @@ from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, as_text, complain, fail
 
-ATTEMPTS = 30  # of up to 12 s each, while a large cluster counts for the first time
+ATTEMPTS = 30  # each takes up to 12 s while a large cluster counts for the first time
 
 app = Typer()
 

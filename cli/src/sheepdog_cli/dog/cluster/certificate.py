@@ -1,6 +1,6 @@
-"""``dog cluster certificate``: the authority of a cluster, and the certificates that sheep, dog and clients show.
+"""``dog cluster certificate``: the authority of a cluster, and the certificates that sheep, dog and clients present.
 
-No sheep is asked: this works on files, on any host that has the authority.
+These commands contact no sheep. They work on files, on any host that has the authority.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DAYS_MAX = 7300
 _BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----", re.DOTALL)
 
 Files: TypeAlias = tuple[str, str | None, str | None]
-"""Certificate, key and authority; one file has all that is None."""
+"""The paths of the certificate, key and authority. A part that is ``None`` is in the certificate's file."""
 
 app = Typer(
     name="certificate",
@@ -195,7 +195,7 @@ def split(path: File, directory: Annotated[str | None, Argument(metavar="<direct
 
     if directory is None:
         misuse("Specify the directory for the three files.")
-    Credentials(path)  # says what is wrong with the file
+    Credentials(path)  # raises if the file is invalid
     blocks = [f"{found[0]}\n" for found in _BLOCK.finditer(read_text(path))]
     own, *authorities = (block for block in blocks if "BEGIN CERTIFICATE" in block)
     key = next(block for block in blocks if "PRIVATE KEY" in block)
@@ -237,7 +237,7 @@ def _days(text: str | None) -> int | None:
 def _show(files: Sequence[Files], *, as_json: bool) -> None:
     from sheepdog.toolkit.pki.credentials import Credentials
 
-    rows: list[dict[str, Any]] = []  # Any: as JSON has it
+    rows: list[dict[str, Any]] = []  # Any: JSON values
     for paths in files:
         try:
             found = Credentials(*paths)

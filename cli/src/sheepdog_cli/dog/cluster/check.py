@@ -1,4 +1,4 @@
-"""``dog cluster check``: ``vdi check`` of everything."""
+"""``dog cluster check``: ``vdi check`` of all volumes and snapshots."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def check(session: Session, dry_run: DryRun = False) -> None:
         else:
             sys.stdout.write(f"fix vdi {name}\n")
         try:
-            locator = locator or locator_of(session)  # after the walk has listed the volumes, so it has all
+            locator = locator or locator_of(session)  # made after the walk has listed the volumes, so it knows all
             wrong += check_objects(session, header, list(objects_of(walked.inode())), locator, dry_run=dry_run)
         except Quit:  # reported already; the other volumes are still checked
             wrong += dry_run or (locator is not None and locator.thin)

@@ -1,4 +1,4 @@
-"""``dog cluster driver``: what keeps the cluster together, as the contacted sheep sees it."""
+"""``dog cluster driver``: the state of the cluster driver, as the contacted sheep sees it."""
 
 from __future__ import annotations
 

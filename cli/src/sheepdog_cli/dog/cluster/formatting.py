@@ -1,4 +1,4 @@
-"""``dog cluster format``: makes the cluster new and empty."""
+"""``dog cluster format``: creates a new, empty cluster."""
 
 from __future__ import annotations
 
@@ -102,19 +102,19 @@ def format_cluster(
     fixed: bool | None,
     force: bool,
 ) -> None:
-    """The cluster is new and empty, after the questions that were due.
+    """Formats the cluster, after asking for any necessary confirmation.
 
     :param store: ``None`` for the default of this kind of cluster.
     :param copies: 0 for the daemon's default.
     :param fixed: whether the numbers of virtual nodes are fixed; ``None``: as the sheep were started.
-    :raises Quit: declined or refused; said.
+    :raises Quit: the user declined, or the sheep refused and the error was printed.
     """
     if not check_vnode_strategy(session, fixed):
         flags |= admin.FLAG_AUTO_VNODES
     if session.mode is VnodeMode.DISK:
         flags |= admin.FLAG_DISK_MODE
     zones = len({node.zone for node in session.nodes if node.vnodes})
-    if copies > zones > 0:  # gateways alone hold nothing, whatever the number
+    if copies > zones > 0:  # a cluster of gateways stores nothing, so the number does not matter
         confirm(f"Number of copies ({copies}) is larger than number of zones ({zones}).\n{QUESTION}")
     with ending("Format failed: I/O error", EXIT_SYSTEM):
         if admin.any_vid(session.call) and not force:
@@ -127,7 +127,7 @@ def format_cluster(
 
 
 def make(session: Session, *, store: str, copies: int, policy: int, shift: int, flags: int) -> None:
-    """The cluster is new and empty; nobody was asked. Arguments as ``format_cluster``, errors too."""
+    """Formats the cluster without asking. The arguments and errors are those of ``format_cluster``."""
     variant = admin.pack_cluster_variant(
         ctime=pack_time(time.time()), copies=copies, policy=policy, flags=flags, shift=shift
     )
@@ -147,10 +147,10 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
 
 
 def check_vnode_strategy(session: Session, fixed: bool | None) -> bool:
-    """Every storage node was started with the strategy that the format asks for. Whether that is the fixed one.
+    """Checks that every storage node was started with the requested vnode strategy. Returns whether it is fixed.
 
-    :param fixed: ``None`` if any will do that all of them have.
-    :raises Quit: some was not; said.
+    :param fixed: ``None`` accepts either strategy, if all nodes have the same.
+    :raises Quit: a node has another strategy; the error was printed.
     """
     for node in session.nodes:
         with ending("Failed to get cluster information", EXIT_SYSTEM):

@@ -1,4 +1,4 @@
-"""``dog cluster health``: whether something is wrong, how bad it is, and what to do. The exit code says it, too."""
+"""``dog cluster health``: reports problems, their severity and their remedies. The exit code is the severity."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, as_text, ending
 from sheepdog_cli.dog.vdi.walk import absent, walk
 from sheepdog_cli.reach import with_timeout
 
-SPEED_S = 1.0  # between two looks at a recovery
+SPEED_S = 1.0  # between the two samples that measure the speed of recovery
 WATCH_S = 2.0
 STALL_S = 20.0  # for each answer of the contacted sheep; a census takes up to 12 s
 
@@ -97,17 +97,17 @@ def _print(facts: Facts, problems: Sequence[Problem], state: str, names: HostNam
         out(f"  census: {counts_text(counts)}\n")
 
 
-# ---- finding out
+# ---- collecting the facts
 
 
 def _learn(session: Session) -> Facts:
-    """:raises Quit: the contacted sheep does not answer; said on stderr."""
+    """:raises Quit: the contacted sheep does not answer; the error was printed."""
     members = ask_members(session)
     facts = Facts(members=members)
     if not serving(members):
         return Facts(members=ask_awaited(session, members))
     if not all(member.health["serving"] for member in members if member.health) and not _serves(session):
-        return facts  # a sheep that is joining can tell no more, and its reads would wait
+        return facts  # a joining sheep knows no more, and its reads would block
     started = time.monotonic()
     facts.zones = len({node.zone for node in session.nodes if node.vnodes})
     unread: dict[int, ObjectReadError] = {}
@@ -153,12 +153,12 @@ def _copied(members: Sequence[Member]) -> int:
 
 
 def zones_needed(call: admin.Call) -> Counter[int]:
-    """How many volumes and snapshots need so many zones."""
+    """The number of volumes and snapshots, by the number of zones that they need."""
     return Counter(state.copies for state in admin.vdi_states(call) if not state.deleted and state.copies)
 
 
 def gone_nodes(call: admin.Call, epoch: int, nodes: Sequence[Node], mode: VnodeMode) -> list[tuple[str, int]]:
-    """Who was a member and is none, with the time of the epoch that began without it; the last one first."""
+    """The former members, each with the time of the first epoch without it. The last to leave comes first."""
     log = admin.epoch_log(call, epoch=epoch, node_slots=len(nodes), mode=mode)
     here = {node.id.text for node in nodes}
     found: dict[str, int] = {}

@@ -62,7 +62,7 @@ def info(
     else:
         out("\n")
     if stat.result == Result.WAIT_FOR_JOIN and not raw and sys.stdout.isatty():
-        # only for people: scripts know the lines of the original
+        # Only on a terminal, because scripts expect the original's lines.
         out(f"Waiting for {', '.join(health(session).get('awaited', ())) or 'others'}\n\n")
     if newest is None:
         return
@@ -93,7 +93,7 @@ def _difference(entry: EpochLogEntry, older: EpochLogEntry | None) -> str:
     return ", ".join(changes)
 
 
-def _print_json(stat: admin.ClusterStat, status: str, by_disk: bool, health: dict[str, Any]) -> None:  # Any: as told
+def _print_json(stat: admin.ClusterStat, status: str, by_disk: bool, health: dict[str, Any]) -> None:  # Any: CBOR
     entries: Sequence[EpochLogEntry] = stat.entries
     document: dict[str, object] = {"status": status, "result": stat.result, "epoch": stat.epoch}
     if entries:

@@ -1,4 +1,4 @@
-"""``dog cluster jobs``: the long work that is under way anywhere in the cluster, and how far it is."""
+"""``dog cluster jobs``: the long-running jobs of the whole cluster, and their progress."""
 
 from __future__ import annotations
 

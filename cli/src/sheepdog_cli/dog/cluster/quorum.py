@@ -1,7 +1,7 @@
-"""``dog cluster restore-quorum``: the surviving hosts go on after most Raft voters are lost for good.
+"""``dog cluster restore-quorum``: the surviving hosts continue after most Raft voters are permanently lost.
 
-One survivor becomes the only voter, the others follow it, the cluster starts without the lost hosts, and the voters
-grow again. Each step looks at the present state, so the same command continues after an interruption.
+One survivor becomes the only voter, the others follow it, the cluster starts without the lost hosts, and voters are
+added again. Each step checks the current state, so the same command continues after an interruption.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def _is_member(session: Session, node: str) -> bool:
 
 
 def _settled_survivors(session: Session) -> dict[str, Answer]:
-    """Right after the loss, a node needs some seconds to find out whether it still has a quorum."""
+    """Waits until every survivor knows whether it still has a quorum, which takes some seconds after the loss."""
     end = time.monotonic() + JOIN_S
     while True:
         survivors = _survivors(session)
@@ -98,7 +98,7 @@ def _settled_survivors(session: Session) -> dict[str, Answer]:
 
 
 def _survivors(session: Session) -> dict[str, Answer]:
-    """The contacted node first, and then all others that the last epochs of those name, if they answer."""
+    """The answers of the contacted node, and then of every reachable node in the last epoch of a node found so far."""
     first = ask_quorum(session, session.address)
     if first is None:
         fail(f"The sheep at {session.address} does not answer. Start it, also if it cannot join.")

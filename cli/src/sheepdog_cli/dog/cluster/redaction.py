@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 MARK = "[removed]"
-KNOWN_CHARACTERS_MIN = 4  # a shorter value would match everywhere; it is still removed where its name stands
+KNOWN_CHARACTERS_MIN = 4  # a shorter value would match everywhere; it is still removed next to its name
 
 _NAME = r"[\w-]*(?:auth|credential|header|key|passphrase|passwd|password|secret|token)[\w-]*"
 _IN_OPTIONS = re.compile(rf"(?<![\w-])({_NAME})\s*=\s*([^,]+)", re.IGNORECASE)
@@ -36,7 +36,7 @@ def _is_secret(name: str, value: str) -> bool:
 
 
 class Redactor:
-    """Removes secrets by their names and shapes. What it has found in the configuration it removes everywhere."""
+    """Removes secrets by their names and patterns. A secret found in the configuration is removed from every text."""
 
     def __init__(self) -> None:
         self._known: set[str] = set()

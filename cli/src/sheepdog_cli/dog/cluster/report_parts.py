@@ -123,7 +123,7 @@ def _output(command: Sequence[str], timeout_s: float) -> str:
 
 
 def _members(session: Session, timeout_s: float) -> str:
-    """What each member says of itself. Unlike 'dog cluster health', this reads no object, so it cannot hang on one."""
+    """The health report of each member. Unlike 'dog cluster health', this reads no object, so it cannot hang on one."""
 
     with closing(Session(session.host, session.port, with_timeout(session.connect, timeout_s))) as impatient:
         try:

@@ -103,7 +103,7 @@ def _revoke(session: Session, keys: list[str], *, of_host: bool, force: bool, as
 
 
 def _advise(keeps_authority: bool, has_secret: bool) -> None:
-    """Hosts are set up alike, so the contacted one tells which secrets the revoked one has."""
+    """Advises which secrets to rotate. Hosts are set up alike, so the revoked host has those of the contacted one."""
     if keeps_authority:
         complain(
             "That host has the key of the authority, and can issue itself a new certificate. Unless its disks were "

@@ -71,8 +71,8 @@ def rotate_secret(session: Session, authority: AuthorityFile = None, prepare: Pr
         _secret(session)
 
 
-def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any: as CBOR has it
-    """Every member has taken the step, also one that joined meanwhile."""
+def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any: CBOR values
+    """Runs the step on every member, including those that join meanwhile."""
     done: set[str] = set()
     while waiting := [node for node in session.nodes if node.id.text not in done]:
         for node in waiting:
@@ -112,7 +112,7 @@ def _authority(session: Session, path: str, *, prepare: bool) -> None:
         )
         return
     _step(session, "authority", "use", **fields)
-    show_from_here_on(new, "dog cluster rotate")  # the connections so far end with the old authority
+    show_from_here_on(new, "dog cluster rotate")  # the open connections depend on the old authority
     session.close()
     session.connect = opener()
     _step(session, "authority", "retire", **fields)

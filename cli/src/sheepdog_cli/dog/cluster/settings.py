@@ -163,10 +163,11 @@ def _restore_attachments(session: Session, saved: Saved, *, dry_run: bool, quiet
 
 
 def _attach(session: Session, saved: Saved, name: str, *, dry_run: bool) -> str:
-    """Those that are there are made again, because an interrupted restore may have left their fencing incomplete.
+    """Restores the attachments of one volume, and returns a key of ``WORDS``.
 
-    The cluster records an attachment as a tenant's if a client with a scope makes it. Whoever makes the first one has
-    restricted the volume.
+    Existing attachments are made again, because an interrupted restore may have left their fencing incomplete. The
+    cluster records an attachment as a tenant's if a client with a scope makes it. The client that makes the first
+    attachment is recorded as having restricted the volume.
     """
     operator, tenant = cluster(session), Client(session.call, scope=Scope(names=frozenset({name})))
     volume, wanted = operator.get_volume(name), saved.attachments[name]
@@ -191,7 +192,7 @@ def _same_hosts(found: Attachments | None, wanted: Attachments) -> bool:
 
 
 def _restore_texts(session: Session, saved: Saved, *, dry_run: bool) -> list[Outcome]:
-    """A schedule begins now. Otherwise it would catch up at once, perhaps on volumes that are half restored."""
+    """Restores tokens and schedules. A schedule starts now, or it would catch up at once on half-restored volumes."""
     outcomes, changes, now = [], [], time.time()
     for subject, kind in KINDS.items():
         present = _texts(session, subject)

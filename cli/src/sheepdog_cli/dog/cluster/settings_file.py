@@ -113,7 +113,7 @@ def _checked_text(subject: str, name: str, fields: object) -> str:
     return text
 
 
-def _checked_attachments(name: str, fields: Any) -> Attachments:  # Any: what JSON can say
+def _checked_attachments(name: str, fields: Any) -> Attachments:  # Any: a JSON value
     volume_name(name)
     if not isinstance(fields["hosts"], list) or not isinstance(fields["shared"], bool):
         raise TypeError
@@ -123,7 +123,7 @@ def _checked_attachments(name: str, fields: Any) -> Attachments:  # Any: what JS
     return found
 
 
-def _checked_tenant(attachments: Attachments, fields: Any) -> TenantHosts:  # Any: what JSON can say
+def _checked_tenant(attachments: Attachments, fields: Any) -> TenantHosts:  # Any: a JSON value
     hosts = tuple(map(canonical_host, fields["hosts"]))
     if not isinstance(fields["restricted"], bool) or not set(hosts) <= set(attachments.hosts):
         raise ValueError

@@ -1,4 +1,4 @@
-"""``dog cluster snapshot``: all snapshots of the cluster in a local directory, and back."""
+"""``dog cluster snapshot``: saves all snapshots of the cluster to a local directory, and loads them from it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ Multithread = Annotated[bool, Option("-m", "--multithread", help="use several th
 
 
 def _names(path: str, volumes: Sequence[str] | None, verb: str) -> list[bytes]:
-    """The names of the volumes as they are stored, provided that a path stood before them."""
+    """The names of the volumes in their stored form. A missing path is a usage error."""
     if not path:
         misuse(f"Please specify the path to {verb} snapshot.")
     return [name_bytes(name) for name in volumes or ()]
@@ -225,7 +225,7 @@ def _has_volumes(session: Session) -> bool:
 
 
 def _merge(session: Session, saved: Sequence[merging.SavedVdi]) -> None:
-    """The saved volumes replace those of the same names, after a question. The cluster's other volumes stay."""
+    """Replaces volumes by the saved ones of the same names, after confirmation. The cluster's other volumes stay."""
 
     def discard(name: bytes) -> None:
         complain(f"{name_text(name)} was not loaded completely; the partial volume is removed")

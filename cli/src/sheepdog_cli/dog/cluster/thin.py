@@ -107,7 +107,7 @@ def _convert(session: Session, *, force: bool) -> None:
         time.sleep(LOOK_S)
 
 
-def _ask(session: Session, order: ThinOrder, node: Node | None = None) -> dict[str, Any]:  # Any: what CBOR can say
+def _ask(session: Session, order: ThinOrder, node: Node | None = None) -> dict[str, Any]:  # Any: CBOR values
     name = session.address if node is None else node.id.text
     try:
         response = session.call(THIN, node=node, variant=bytes([order]), data_length=ANSWER_BYTES_MAX)

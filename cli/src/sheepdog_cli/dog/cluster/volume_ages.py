@@ -14,12 +14,12 @@ from sheepdog_cli.dog.management import settings
 from sheepdog_cli.dog.session import Session, as_text, name_text
 
 SHOWN_MAX = 10  # without -v
-AHEAD_S = 60.0  # by which a time may lie in the future
+AHEAD_S = 60.0  # tolerance for a timestamp in the future
 _WORDS = {"backup": "last good backup", "mirror": "last mirror state"}
 
 
 class Age(NamedTuple):
-    """Of one volume. ``kind`` is ``backup`` or ``mirror``."""
+    """The last good backup or mirror state of one volume. ``kind`` is ``backup`` or ``mirror``."""
 
     name: str
     kind: str
@@ -36,7 +36,7 @@ class Age(NamedTuple):
 
 
 def ages(session: Session) -> list[Age]:
-    """The oldest first, after those of unknown age. There are none if the sheep cannot tell at present."""
+    """All ages: the unknown ones, then the oldest first. The list is empty if the sheep cannot provide them now."""
     try:
         found = [
             Age(name_text(name), kind, last)
@@ -51,7 +51,7 @@ def ages(session: Session) -> list[Age]:
 
 
 def print_ages(found: Sequence[Age], *, raw: bool, verbose: bool) -> None:
-    """As lines of the report with severity 0."""
+    """Prints the ages as lines of the health report, with severity 0."""
     now = time.time()
     shown = found if raw or verbose else found[:SHOWN_MAX]
     for age in shown:

@@ -1,4 +1,4 @@
-"""``dog cluster add-voter`` and ``replace-voter``: another sheep votes in the Raft cluster, while it runs."""
+"""``dog cluster add-voter`` and ``replace-voter``: change the Raft voters of a running cluster."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def replace_voter(
 
 
 def change(session: Session, old: str | None, new: str) -> str:
-    """``new`` votes, in the place of ``old`` if that is given. All voters, as the sheep names them.
+    """Makes ``new`` a voter, replacing ``old`` if that is given. Returns all voters as the sheep lists them.
 
-    :raises Quit: it was not done, or half; said.
+    :raises Quit: the change failed or is incomplete; the error was printed.
     """
     import cbor2
 

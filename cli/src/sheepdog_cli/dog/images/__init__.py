@@ -1,1 +1,1 @@
-"""Images of disks: files, streams and downloads in the formats that people have."""
+"""Reads and writes disk images in the common formats: files, streams and downloads."""

@@ -1,6 +1,6 @@
-"""Files that contain a disk and are none: images with a format of their own, and compressed data.
+"""Recognises files that are not raw disks: images in a format such as qcow2, and compressed data.
 
-Their first bytes tell. A volume that gets such a file as it is has the container's bytes on it and boots nothing.
+The first bytes identify them. A volume to which such a file is written unchanged does not boot.
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 import shlex
 from typing import NamedTuple
 
-LOOK_BYTES = 72  # as far as the signatures reach
+LOOK_BYTES = 72  # covers all signatures
 
 
 class Container(NamedTuple):
-    """A kind of file: ``magic`` stands at ``offset``, ``unpack`` is the program that gives what is in it."""
+    """A file format. Its signature ``magic`` is at ``offset``, and the command ``unpack`` extracts the disk."""
 
     name: str
     magic: bytes
@@ -42,12 +42,12 @@ _KINDS = (
 
 
 def recognize(head: bytes) -> Container | None:
-    """The kind of file that begins so; None for the bytes of a disk."""
+    """The format of a file that begins with these bytes, or ``None`` for a raw disk."""
     return next((kind for kind in _KINDS if head[kind.offset :].startswith(kind.magic)), None)
 
 
 def advice(kind: Container, path: str | None, write: str) -> str:
-    """The shell's line that writes the disk in the file.
+    """The shell command that extracts the disk from the file and writes it to a volume.
 
     :param path: of the file, if it is known.
     :param write: the command that writes a volume from its stdin.

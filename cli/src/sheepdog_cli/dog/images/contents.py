@@ -1,4 +1,4 @@
-"""What shall be on a disk, in chunks that several threads take: from a file, a stream, or an image that QEMU reads."""
+"""Splits the content of a disk into chunks for several threads: from a file, a stream, or an image that QEMU reads."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from sheepdog.errors import ProtocolError, TransportError
 from sheepdog_cli.dog.images.qemu import Disk
 from sheepdog_cli.dog.images.streams import CannotRead, Stream
 
-MAP_BYTES = 1 << 30  # of an image, for one question what is in use
+MAP_BYTES = 1 << 30  # the range of one block status query
 
 
 class Chunk(NamedTuple):
-    """A piece of the disk.
+    """A range of the disk.
 
-    :param data: ``None``: ``Content.read`` has it.
-    :param done: so many bytes of ``Content.total`` are worked through with it.
+    :param data: ``None`` if the caller must fetch it with ``Content.read``.
+    :param done: the chunk's share of ``Content.total``, for the progress.
     """
 
     offset: int
@@ -33,20 +33,22 @@ class Content(ABC):
     """The content of a disk."""
 
     size: int | None = None
-    """In bytes; ``None`` while only its end tells."""
+    """In bytes; ``None`` if it is unknown until the end has been read."""
     total: int = 0
-    """What ``Chunk.done`` adds up to, 0 if nobody knows."""
+    """The sum of ``Chunk.done``, or 0 if it is unknown."""
 
     @abstractmethod
     def chunks(self, chunk_bytes: int, known: Callable[[int], bool]) -> Iterator[Chunk]:
-        """What is in use, ascending, each inside of one multiple of ``chunk_bytes``. One thread at a time goes on.
+        """The allocated chunks in ascending order; none crosses a multiple of ``chunk_bytes``.
 
-        :param known: the chunk at that offset is not wanted.
-        :raises CannotRead: the rest is not to be had; ``read`` likewise.
+        Only one thread at a time may advance the iterator.
+
+        :param known: returns whether the chunk at that offset can be skipped.
+        :raises CannotRead: the rest cannot be read. ``read`` raises it too.
         """
 
     def read(self, offset: int, length: int) -> bytearray:
-        """Any number of threads may do this at once."""
+        """Reads a range. Any number of threads may call this at once."""
         raise AssertionError("chunks without data require an image with random access")
 
 
@@ -54,7 +56,7 @@ class SparseContent(Content):
     """A disk with random access, which can tell where it has data."""
 
     def chunks(self, chunk_bytes: int, known: Callable[[int], bool]) -> Iterator[Chunk]:
-        end = 0  # of what was handed out or passed over
+        end = 0  # of the last chunk that was yielded or skipped
         for begin, stop in self._extents():
             for offset in range(max(end, begin - begin % chunk_bytes), stop, chunk_bytes):
                 length = min(chunk_bytes, self.total - offset)
@@ -68,7 +70,7 @@ class SparseContent(Content):
 
 
 class FileContent(SparseContent):
-    """A file or device that is the disk."""
+    """A raw disk in a file or on a device."""
 
     def __init__(self, descriptor: int, size: int) -> None:
         self._descriptor = descriptor
@@ -83,7 +85,7 @@ class FileContent(SparseContent):
             except OSError as error:
                 if error.errno == errno.ENXIO:
                     return  # nothing but a hole
-                begin, end = at, self.total  # a device, or a file system that does not tell
+                begin, end = at, self.total  # a device, or a file system that does not report holes
             yield begin, min(end, self.total)
             at = end
 
@@ -112,7 +114,7 @@ class ServedContent(SparseContent):
             with self._disk.client() as client:
                 found = client.block_status(at, min(MAP_BYTES, self.total - at))
             for length, state in found:
-                if not state & 2:  # it may be something else than zeros
+                if not state & 2:  # not known to be zeros
                     yield at, at + length
                 at += length
 
@@ -127,12 +129,12 @@ class ServedContent(SparseContent):
 
 
 class StreamContent(Content):
-    """What comes one after the other is the disk."""
+    """A raw disk that can only be read sequentially."""
 
     def __init__(self, stream: Stream, size: int | None, source: Stream, total: int) -> None:
         """
-        :param source: what is read in the end, if the stream is unpacked of something.
-        :param total: its bytes, 0 if nobody knows.
+        :param source: the underlying stream, which differs from ``stream`` if that decompresses it.
+        :param total: the length of ``source``, or 0 if it is unknown.
         """
         self._stream = stream
         self._source = source

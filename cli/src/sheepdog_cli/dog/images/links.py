@@ -1,4 +1,4 @@
-"""Images that make QEMU open other files as soon as it looks at them.
+"""Detects images that make QEMU open other files as soon as it inspects them.
 
 ``qemu-img info`` reports a backing file without opening it. But it opens the extents of a vmdk descriptor, and older
 releases open the data file of a qcow2. These may be any path or URL, so they are recognised before QEMU runs.
@@ -15,7 +15,7 @@ _EXTENT = re.compile(rb'^\s*(?:RW|RDONLY|NOACCESS) [^"\n]*"([^"\n]*)"', re.MULTI
 
 
 def opened_with(descriptor: int, kind: str) -> list[str]:
-    """What QEMU would open beside the image of this format, for a message; empty if nothing."""
+    """The other files that QEMU would open for an image of this format, as words for a message. Empty if none."""
     head = os.pread(descriptor, LOOK_BYTES, 0)
     if kind == "qcow2" and int.from_bytes(head[4:8], "big") >= 3:
         return ["its data file"] if int.from_bytes(head[72:80], "big") & QCOW2_DATA_FILE else []

@@ -1,7 +1,7 @@
-"""Finds out what somebody means by an image: where it is, whether it is packed, and which format it has.
+"""Opens the image that the user names: finds its location, its compression and its format.
 
-The first bytes say what a file is, never its name. A disk as it is can be read as it comes; the other formats are read
-here and there, so of a stream they are put into a file first, which has no name and goes with the process.
+The first bytes identify a file, never its name. A raw disk can be read sequentially. The other formats need random
+access, so a stream is first copied to an unnamed temporary file, which disappears with the process.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from sheepdog_cli.dog.transfer import Meter
 STDIN = "-"
 BUFFER_BYTES = 1 << 20
 PIECE_BYTES = 4 << 20
-HEAD_BYTES = 512  # of a file, which tell what it is
+HEAD_BYTES = 512  # enough to identify a file's format
 TAIL_BYTES = 512
 TAR_AT, TAR = 257, b"ustar"
 UNPACK = "unpack it, and import the image that is in it"
@@ -37,7 +37,7 @@ PAGES = (b"<!doctype html", b"<html")
 class How(NamedTuple):
     """How images are opened.
 
-    :param kind: the format, instead of what the first bytes say; ``raw`` also of what is compressed.
+    :param kind: overrides the detected format. ``raw`` also turns off decompression.
     :param linked: other files that the image names are read, too.
     """
 
@@ -46,7 +46,7 @@ class How(NamedTuple):
 
 
 def shown(word: str) -> str:
-    """The image for people."""
+    """The image's name for messages."""
     if word == STDIN:
         return "stdin"
     return shown_url(word) if is_url(word) else word
@@ -54,13 +54,13 @@ def shown(word: str) -> str:
 
 @contextmanager
 def open_image(word: str, how: How, meter: Meter, identified: Callable[[str], None]) -> Iterator[Content]:
-    """What is in the image, until the block ends.
+    """Opens the image for the duration of the block.
 
     :param word: a path, a URL, or ``-``.
-    :param meter: is shown how far it is, if the image has to be put into a file.
-    :param identified: is called before anything long begins, with a text that is another one if the image is not the
-        same any more; an empty one where nobody can tell.
-    :raises CannotRead: it cannot be had, or is none.
+    :param meter: shows the progress if the image must be copied to a temporary file.
+    :param identified: is called before any long work, with a text that changes when the image changes. The text is
+        empty if a change cannot be detected.
+    :raises CannotRead: it cannot be read, or is not a disk image.
     :raises QemuFailed: as ``qemu.served``.
     """
 
@@ -104,7 +104,7 @@ def _open(word: str, stack: ExitStack) -> BinaryIO:
 
 
 def _has_places(status: os.stat_result, file: BinaryIO) -> bool:
-    """It is no pipe or the like, and nothing of it was read."""
+    """Whether the file is seekable, unlike a pipe, and is still at its start."""
     return (stat.S_ISREG(status.st_mode) or stat.S_ISBLK(status.st_mode)) and file.tell() == 0
 
 
@@ -118,7 +118,7 @@ def _of_file(file: BinaryIO, size: int, word: str, how: How, meter: Meter, stack
         return _of_stream(Stream(buffered), size, how, meter, stack)
     if not kind:
         return FileContent(descriptor, size)
-    # By its name the others are found that it may need.
+    # QEMU finds the files that the image depends on relative to its path.
     path = f"/dev/fd/{descriptor}" if word == STDIN else os.path.abspath(word)
     return _served(path, kind, how, descriptor, stack)
 
@@ -155,9 +155,9 @@ def _served(path: str, kind: str, how: How, descriptor: int, stack: ExitStack) -
 
 
 def _kind(head: bytes, how: How) -> str:
-    """The format of what begins so; empty for the bytes of a disk.
+    """The format of a file with these first bytes; empty for a raw disk.
 
-    :raises CannotRead: it is something else.
+    :raises CannotRead: it is an archive or a web page.
     """
     found = recognize(head[:LOOK_BYTES])
     if how.kind and (how.kind == "raw" or found is None or found.name not in MODULES):
@@ -174,7 +174,7 @@ def _kind(head: bytes, how: How) -> str:
 
 
 def _by_tail(descriptor: int, size: int) -> str:
-    """Of formats that are a disk with something behind it."""
+    """Detects the formats whose signature is in a trailer after the disk."""
     tail = os.pread(descriptor, TAIL_BYTES, max(size - TAIL_BYTES, 0))
     return next((kind for magic, kind in ((b"conectix", "vpc"), (b"koly", "dmg")) if tail.startswith(magic)), "")
 

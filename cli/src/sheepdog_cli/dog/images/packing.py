@@ -1,4 +1,4 @@
-"""Compressed data, while they are being read or written."""
+"""Compresses and decompresses streams."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from sheepdog_cli.dog.images.streams import CannotRead, Stream
 MODULES = {"gzip": "gzip", "xz": "lzma", "bzip2": "bz2", "zstd": "zstd"}  # by the name of the format
 
 
-def packing(name: str, file: BinaryIO) -> Any:  # Any: a file by what it does
-    """A file whose bytes go into ``file``, compressed. It is to be closed."""
+def packing(name: str, file: BinaryIO) -> Any:  # Any: a file-like object
+    """A file that compresses what is written to it into ``file``. The caller must close it."""
     return _open(name, file, "w")
 
 
 def unpacked(name: str, stream: Stream) -> Stream:
-    """What is in the compressed bytes of ``stream``.
+    """The decompressed content of ``stream``.
 
     :param name: of the format, as ``containers`` has it.
     """
@@ -40,7 +40,7 @@ def _open(name: str, file: Any, mode: str) -> Any:  # Any: the libraries want a 
 
 
 class _Unpacked:
-    """Damage is told as such, whatever the library calls it."""
+    """A decompressing reader that raises ``CannotRead`` for damaged data, whatever the library raises."""
 
     def __init__(self, name: str, stream: Stream) -> None:
         self._name = name
@@ -55,5 +55,5 @@ class _Unpacked:
             raise
         except Exception as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # of the file below
+                raise  # an I/O error of the underlying file
             raise CannotRead(f"the {self._name} data is damaged: {error}") from error

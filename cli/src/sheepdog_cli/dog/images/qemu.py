@@ -1,5 +1,8 @@
-"""Image files with a format of their own, which QEMU's tools know: ``qemu-img`` tells what is in one, ``qemu-nbd``
-shows it as a disk on a Unix socket. That server ends with its last client, however that one ends."""
+"""Reads and writes image formats such as qcow2 through QEMU's tools.
+
+``qemu-img`` inspects an image, and ``qemu-nbd`` serves it as a disk on a Unix socket. That server exits when its last
+client disconnects, even if the client was killed.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ CLIENTS_MAX = 16
 START_S = 30.0
 END_S = 600.0  # what is in the page cache may have to be written
 POLL_S = 0.01
-CHECKED = (0, 3, 63)  # all is well, or only space is lost, or nobody can tell
+CHECKED = (0, 3, 63)  # exit codes of ``qemu-img check``: clean, only leaked clusters, format has no check
 
 
 class QemuFailed(Exception):
-    """A tool is missing, or will not do it; the message is its reason."""
+    """A tool is missing or has failed. The message gives the reason."""
 
 
 class Inspected(NamedTuple):
-    """What is in an image file. ``others``: the files that it needs beside itself."""
+    """The virtual size of an image file, and the other files that it depends on."""
 
     size_bytes: int
     others: Sequence[str]
@@ -50,11 +53,11 @@ def program(name: str) -> str:
 
 
 def run(name: str, *words: str, files: Sequence[int] = (), fine: Container[int] = (0,)) -> str:
-    """What the tool prints.
+    """Runs the tool, and returns its output.
 
-    :param files: descriptors that it has, too.
-    :param fine: exit codes that are no errors.
-    :raises QemuFailed: it ends with an error.
+    :param files: descriptors that it inherits.
+    :param fine: exit codes that count as success.
+    :raises QemuFailed: it exits with another code.
     """
     done = subprocess.run(
         [program(name), *words], capture_output=True, check=False, pass_fds=files, stdin=subprocess.DEVNULL,
@@ -66,9 +69,9 @@ def run(name: str, *words: str, files: Sequence[int] = (), fine: Container[int] 
 
 
 def inspect(path: str, kind: str, files: Sequence[int] = ()) -> Inspected:
-    """What is in the file; no other one is read.
+    """Inspects the image without reading any other file.
 
-    :raises QemuFailed: it is not whole, or no such image.
+    :raises QemuFailed: it is incomplete, or not of that format.
     """
     try:
         found = json.loads(run("qemu-img", "info", "--output=json", "-f", kind, path, files=files))
@@ -83,26 +86,26 @@ def inspect(path: str, kind: str, files: Sequence[int] = ()) -> Inspected:
 
 
 def check_whole(path: str, kind: str, files: Sequence[int]) -> None:
-    """The image has all that it says to have. Who reads a part of a download gets zeros for the rest, and no error.
+    """Checks that the image is complete, because QEMU reads the missing part of a truncated one as zeros.
 
-    :raises QemuFailed: it has not.
+    :raises QemuFailed: it is damaged or incomplete.
     """
     problem = "it is damaged or incomplete; run 'qemu-img check' for details"
     try:
         run("qemu-img", "check", "--output=json", "-f", kind, path, files=files, fine=CHECKED)
     except QemuFailed:
         raise QemuFailed(problem) from None
-    if kind == "vdi":  # which are not looked at as far
+    if kind == "vdi":  # ``qemu-img check`` does not notice that one is truncated
         rows = json.loads(run("qemu-img", "map", "--output=json", "-f", kind, path, files=files))
         if any(row["offset"] + row["length"] > os.stat(path).st_size for row in rows if "offset" in row):
             raise QemuFailed(problem)
 
 
 class Disk:
-    """What is in an image file, for any number of threads."""
+    """A pool of NBD connections to the disk in an image file, for any number of threads."""
 
     def __init__(self, address: str) -> None:
-        """:raises TransportError: nobody serves it."""
+        """:raises TransportError: no server listens at the address."""
         self._address = address
         self._idle: queue.SimpleQueue[NbdClient] = queue.SimpleQueue()
         first = self._connect()
@@ -116,7 +119,7 @@ class Disk:
 
     @contextmanager
     def client(self) -> Iterator[NbdClient]:
-        """A connection that nobody else uses meanwhile. One that fails is not used again."""
+        """A connection for the caller's exclusive use. One that fails is not used again."""
         try:
             client = self._idle.get_nowait()
         except queue.Empty:
@@ -138,11 +141,11 @@ class Disk:
 
 @contextmanager
 def served(path: str, kind: str, *, writable: bool = False, files: Sequence[int] = ()) -> Iterator[Disk]:
-    """The disk in the file. What was written is in the file when the block ends.
+    """Serves the disk in the file. All writes are in the file when the block ends.
 
-    :raises QemuFailed: the file cannot be served; or what was written is not in it.
+    :raises QemuFailed: the file cannot be served, or the writes did not reach it.
     """
-    # The path of a socket is short, that of TMPDIR need not be.
+    # The path of a socket must be short, and TMPDIR may be long.
     with tempfile.TemporaryDirectory(prefix="dog-", dir="/tmp" if os.access("/tmp", os.W_OK) else None) as directory:
         socket = os.path.join(directory, "nbd")
         words = [program("qemu-nbd"), "--format", kind, "--shared", str(CLIENTS_MAX), "--socket", socket]
@@ -151,7 +154,7 @@ def served(path: str, kind: str, *, writable: bool = False, files: Sequence[int]
             server = subprocess.Popen(
                 [*words, path], stdin=subprocess.DEVNULL, stdout=errors, stderr=errors, pass_fds=files,
                 env=_environment(), start_new_session=True,
-            )  # fmt: skip  # in a session of its own: Ctrl-C is for dog, which ends it in order
+            )  # fmt: skip  # in its own session, so that Ctrl-C reaches only dog, which stops it cleanly
 
             def failure() -> QemuFailed:
                 errors.seek(0)

@@ -1,4 +1,4 @@
-"""Finds out what somebody means by the place and the format of an image that is to be written."""
+"""Determines the destination and the format of an exported image from the user's words, and opens it."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ FORMATS = {
     "raw": "raw", "img": "raw", "qcow2": "qcow2", "qcow": "qcow", "qed": "qed", "vmdk": "vmdk", "vhdx": "vhdx",
     "vdi": "vdi", "vhd": "vpc", "vpc": "vpc",
 }  # fmt: skip
-"""What people call a format, and end a name with -> what QEMU calls it."""
+"""Maps the usual names and file extensions of formats to QEMU's names."""
 PACKED = {"gz": "gzip", "xz": "xz", "bz2": "bzip2", "zst": "zstd"}
-OTHERS = ("zip", "7z", "rar", "tar", "tgz", "ova", "ovf", "dmg")  # somebody who opened such a file would wonder
+OTHERS = ("zip", "7z", "rar", "tar", "tgz", "ova", "ovf", "dmg")  # refused: a raw disk with such a name would mislead
 
 
 class Place(NamedTuple):
-    """Where an image goes.
+    """The destination of an image.
 
-    :param kind: as QEMU calls it.
-    :param packed: how it is compressed; empty if it is not.
-    :param device: it is one, or a pipe, and written in its place.
+    :param kind: QEMU's name of the format.
+    :param packed: the compression; empty for none.
+    :param device: it is a device or a pipe, and is written in place.
     """
 
     path: str
@@ -41,11 +41,11 @@ class Place(NamedTuple):
 
 
 def place_of(word: str, kind: str, *, force: bool) -> Place:
-    """What is meant.
+    """The destination that the word names.
 
-    :param kind: the format that was asked for, empty for that of the name's ending.
-    :param force: what is there is replaced.
-    :raises CannotWrite: it cannot be done.
+    :param kind: the requested format; if it is empty, the file extension decides.
+    :param force: allows overwriting a file or a block device.
+    :raises CannotWrite: the destination or the format is not supported.
     """
     stem, ending = os.path.splitext(word.lower() if word != STDOUT else "")
     packed = PACKED.get(ending[1:], "")
@@ -75,10 +75,10 @@ def place_of(word: str, kind: str, *, force: bool) -> Place:
 
 
 def check_room(place: Place, needed: int) -> None:
-    """The file has room.
+    """Checks that the file system has room for the file.
 
-    :param needed: bytes at most.
-    :raises CannotWrite: not if all of them are needed.
+    :param needed: an upper bound, in bytes.
+    :raises CannotWrite: less than that is free.
     """
     if place.device or place.packed:
         return
@@ -93,7 +93,7 @@ def check_room(place: Place, needed: int) -> None:
 
 @contextmanager
 def open_place(place: Place, size: int, *, private: bool = False) -> Iterator[Target]:
-    """Takes a disk of that size, which is in its place when the block ends.
+    """A target for a disk of that size. The image is complete at its destination when the block ends.
 
     :param private: a file is for its owner alone, even if it replaces one that was not.
     :raises CannotWrite: it cannot be written.
@@ -102,7 +102,7 @@ def open_place(place: Place, size: int, *, private: bool = False) -> Iterator[Ta
     """
     with ExitStack() as stack:
         if place.path == STDOUT and place.kind != "raw":
-            # QEMU writes here and there.
+            # QEMU needs random access.
             directory = stack.enter_context(tempfile.TemporaryDirectory(dir=os.environ.get("TMPDIR") or "/var/tmp"))
             path = os.path.join(directory, "disk")
             with new_image(path, place.kind, size) as target:
@@ -131,7 +131,7 @@ def _of_device(path: str, size: int, stack: ExitStack) -> Target:
         return StreamTarget(open(1, "wb", buffering=0, closefd=False), size)
     if not stat.S_ISBLK(os.stat(path).st_mode):
         return StreamTarget(stack.enter_context(open(path, "wb", buffering=0)), size)
-    # Nobody can open one so that is mounted.
+    # O_EXCL fails if the device is mounted.
     descriptor = os.open(path, os.O_WRONLY | os.O_EXCL)
     stack.callback(os.close, descriptor)
     room = os.lseek(descriptor, 0, os.SEEK_END)

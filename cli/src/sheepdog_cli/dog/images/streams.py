@@ -1,4 +1,4 @@
-"""Bytes that come one after the other: a pipe, a download, what is in a compressed file."""
+"""Sequential input: a pipe, a download, or the content of a compressed file."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ class CannotRead(Exception):
 
 
 class Readable(Protocol):
-    """As much of a file as streams need."""
+    """The part of the file interface that ``Stream`` needs."""
 
     def readinto(self, view: memoryview, /) -> int | None: ...
 
 
 class Stream:
-    """A stream whose beginning can be looked at before it is read."""
+    """A stream that allows peeking at its next bytes."""
 
     def __init__(self, source: Readable | BinaryIO) -> None:
         self.position = 0
@@ -30,7 +30,7 @@ class Stream:
         self._head = b""
 
     def look(self, count: int) -> bytes:
-        """The next bytes, fewer if the stream ends; they are still to be read."""
+        """Peeks at the next bytes without consuming them. Returns fewer at the end of the stream."""
         if len(self._head) < count:
             position = self.position
             self._head = self.read(count)
@@ -38,7 +38,7 @@ class Stream:
         return self._head[:count]
 
     def fill(self, view: memoryview) -> int:
-        """How many bytes are in the view: all, unless the stream ended.
+        """Reads into the view, and returns the number of bytes. That is less than its length only at the end.
 
         :raises OSError: it cannot be read.
         :raises CannotRead: likewise.
@@ -55,7 +55,7 @@ class Stream:
         return filled
 
     def skip(self, count: int) -> bool:
-        """Whether the next bytes were passed over without being read; else they are still to be read."""
+        """Skips the next bytes without reading them. Returns False, and consumes nothing, if the source cannot skip."""
         rest = max(count - len(self._head), 0)
         if rest and not self._skip(rest):
             return False
@@ -70,11 +70,11 @@ class Stream:
 
 
 def rest_of(file: BinaryIO) -> int:
-    """How many bytes there are still to read: a guess where only reading tells."""
+    """The number of bytes left in a regular file; ``sys.maxsize`` for any other input."""
     try:
         status = os.fstat(file.fileno())
         if stat.S_ISREG(status.st_mode):
             return max(status.st_size - file.tell(), 0)
     except OSError:
-        pass  # no file at all
+        pass  # it has no file descriptor
     return sys.maxsize

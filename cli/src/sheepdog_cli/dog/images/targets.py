@@ -1,8 +1,8 @@
 """Where the content of a disk goes: a file, an image that QEMU writes, a device, or a stream.
 
-A file is written in a directory beside its place and moved there when it is whole, so whatever ends the writing, there
-is the old file or the new one. The directory belongs to whoever has locked it: what a killed dog left is cleared away
-by the next one.
+A file is written in a temporary directory beside its destination, and renamed when it is complete. An interruption
+therefore leaves either the old file or the new one. The writing dog locks that directory, and removes what a killed dog
+has left in it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class CannotWrite(Exception):
 
 
 class Target(ABC):
-    """Gets the content, by any number of threads."""
+    """Receives the content of a disk from any number of threads."""
 
     @abstractmethod
     def write(self, offset: int, data: bytearray, before: int) -> None:
@@ -45,14 +45,14 @@ class Target(ABC):
         """
 
     def finish(self, before: int) -> None:
-        """Everything is there, and on the disk. Arguments as of ``write``."""
+        """Writes the remaining zeros, and flushes. ``before`` is as in ``write``."""
 
     def give_up(self) -> None:
-        """Nothing more comes; whoever waits in ``write`` fails."""
+        """Aborts the export. Threads that wait in ``write`` fail."""
 
 
 class FileTarget(Target):
-    """A file or device that is the disk.
+    """A raw disk in a file or on a device.
 
     :param clean: it is all zeros.
     """
@@ -100,7 +100,7 @@ class ImageTarget(Target):
 
 
 class StreamTarget(Target):
-    """What takes one byte after the other."""
+    """A destination that can only be written sequentially."""
 
     def __init__(self, file: BinaryIO, size: int) -> None:
         self._file = file
@@ -142,13 +142,13 @@ class StreamTarget(Target):
 
 @contextmanager
 def replaced(path: str, *, private: bool = False) -> Iterator[str]:
-    """The path of a new file, which is the one at ``path`` when the block ends, and gone when it fails.
+    """The path of a temporary file, which replaces ``path`` when the block ends and is removed if the block fails.
 
-    :param private: only its owner may read it, as with a new file, whatever the mode of the former file was.
-    :raises CannotWrite: somebody else is writing that file.
-    :raises OSError: there can be none.
+    :param private: only the owner may read it, as with a new file, whatever the mode of the former file was.
+    :raises CannotWrite: another dog is writing that file.
+    :raises OSError: the file cannot be created.
     """
-    path = os.path.realpath(path)  # a link stays one
+    path = os.path.realpath(path)  # keeps a symbolic link, and replaces its target
     parent, name = os.path.split(path)
     directory = os.path.join(parent, f".{name}{BESIDE}")
     with suppress(FileExistsError):
@@ -177,7 +177,7 @@ def replaced(path: str, *, private: bool = False) -> Iterator[str]:
 
 @contextmanager
 def new_image(path: str, kind: str, size: int) -> Iterator[Target]:
-    """A new image file of QEMU's; whole when the block ends.
+    """Creates an image file with QEMU. It is complete when the block ends.
 
     :raises QemuFailed: QEMU cannot make one.
     """

@@ -20,7 +20,7 @@ from sheepdog import __version__
 from sheepdog_cli.dog.images.streams import CannotRead
 
 ANSWER_S = 30.0
-PATIENCE_S = 60.0  # without a single byte
+PATIENCE_S = 60.0  # how long to retry without receiving a byte
 RETRY_S = 1.0
 _RANGE = re.compile(r"bytes (\d+)-\d+/(?:\d+|\*)")
 
@@ -58,10 +58,10 @@ def _same_server(first: str, later: str) -> bool:
 
 
 class Download:
-    """The file at an address."""
+    """The file at a URL."""
 
     def __init__(self, url: str) -> None:
-        """:raises CannotRead: there is none; the message has the server's words."""
+        """:raises CannotRead: the request failed; the message quotes the server."""
         parts = urllib.parse.urlsplit(url.strip())
         if parts.scheme.lower() not in ("http", "https"):
             raise CannotRead(f"only http:// and https:// URLs are supported, not {parts.scheme}://")
@@ -81,7 +81,7 @@ class Download:
         length = headers.get("Content-Length", "")
         self.length = int(length) if length.isdecimal() else None
         """In bytes; ``None`` if the server does not say."""
-        # A weak tag may be that of other bytes.
+        # A weak ETag does not guarantee identical bytes.
         tag = headers.get("ETag", "")
         self._same = tag if tag and not tag.startswith("W/") else headers.get("Last-Modified")
         self._has_parts = headers.get("Accept-Ranges", "").lower() == "bytes" and self._same is not None
@@ -101,14 +101,14 @@ class Download:
         return found
 
     def skip(self, count: int) -> bool:
-        """Whether the next bytes will not be sent: not every server can leave some out."""
+        """Skips the next bytes. Returns False if the server does not support ranges."""
         if self._has_parts:
             self.close()
             self._at += count
         return self._has_parts
 
     def readinto(self, view: memoryview, /) -> int:
-        """:raises CannotRead: the rest is not to be had."""
+        """:raises CannotRead: the rest cannot be downloaded."""
         if self._at == self.length:
             return 0
         deadline = time.monotonic() + PATIENCE_S
@@ -135,9 +135,9 @@ class Download:
             pause_s = RETRY_S
 
     def _go_on(self) -> None:
-        """The response is about the rest.
+        """Reconnects, and requests the rest of the file.
 
-        :raises CannotRead: the server does not send it.
+        :raises CannotRead: the server cannot resume, or the file has changed.
         """
         headers = self._open()
         if not self._at:

@@ -1,4 +1,4 @@
-"""Where data are zeros, so that these need no space."""
+"""Finds runs of zeros, so that they need not be stored."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _ZEROS = bytes(STEP_BYTES)
 
 
 def runs(data: bytearray | bytes) -> Iterator[tuple[int, int]]:
-    """(begin, end) of what is not zeros, in steps of ``STEP_BYTES``; the end of the data counts as one."""
+    """(begin, end) of each run that is not zeros, in steps of ``STEP_BYTES``. The last step may be shorter."""
     if data == bytes(len(data)):
         return
     begin = -1
@@ -27,13 +27,13 @@ def runs(data: bytearray | bytes) -> Iterator[tuple[int, int]]:
 
 
 def write_used(descriptor: int, data: bytearray | bytes, offset: int) -> None:
-    """A file that has zeros there has the data; what are zeros is not written."""
+    """Writes the data except for its runs of zeros. The file must already read as zeros in that range."""
     for begin, end in runs(data):
         write_all(descriptor, memoryview(data)[begin:end], offset + begin)
 
 
 def write_all(descriptor: int, data: bytearray | bytes | memoryview, offset: int) -> None:
-    """The file has the data at that offset."""
+    """Writes all of the data at that offset, continuing after short writes."""
     view = memoryview(data)
     while view:
         count = os.pwrite(descriptor, view, offset)

@@ -1,4 +1,4 @@
-"""The state of each node that the cluster has or misses."""
+"""The state of each node, including those that are absent."""
 
 from __future__ import annotations
 

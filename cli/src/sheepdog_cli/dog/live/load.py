@@ -14,13 +14,13 @@ from sheepdog_cli.dog.live.sampling import Sample
 KINDS = ("read", "write", "discard")
 TAIL = 0.99
 
-Counters: TypeAlias = Mapping[str, Sequence[Any]]  # by kind: histogram, seconds, bytes, failed. Any: as HEALTH says
+Counters: TypeAlias = Mapping[str, Sequence[Any]]  # by kind: histogram, seconds, bytes, failed. Any: CBOR
 Report: TypeAlias = Mapping[str, Any]  # Any: as above
 
 
 @dataclass(slots=True)
 class Flow:
-    """Requests that have ended. The first three fields are per second, and the others are for the latency.
+    """Statistics of completed requests. The first three fields are per second, and the others are for the latency.
 
     :param buckets: ``buckets[k]`` requests took less than 2**k microseconds, and at least half of that.
     """
@@ -69,7 +69,7 @@ class Load:
 
     @classmethod
     def between(cls, before: Counters, after: Counters, span_s: float) -> Load:
-        """Counters that have shrunk have begun again, as after a restart."""
+        """The load between two readings. A counter that has decreased was reset, as by a restart."""
         load = cls()
         for kind in after.keys() & KINDS:
             (counts, *sums), (old_counts, *old_sums) = after[kind], before.get(kind, ((), 0, 0, 0))
@@ -104,7 +104,7 @@ def report_pairs(sample: Sample, key: str) -> Iterator[tuple[str, Report, Report
 
 
 def node_loads(sample: Sample) -> dict[str, Load]:
-    """What clients ask of each node that has measured it."""
+    """The client load of each node that has measured it."""
     pairs = report_pairs(sample, "loads")
     return {name: Load.between(before["loads"], after["loads"], span_s) for name, before, after, span_s in pairs}
 

@@ -1,4 +1,4 @@
-"""Asks the members for their health reports, again and again.
+"""Polls the members for their health reports.
 
 Each member is asked directly and with a time limit, so a sample needs neither a quorum nor any particular node.
 """
@@ -51,7 +51,7 @@ class Sampler:
         self._hostnames: dict[str, str] = {}
 
     def sample(self) -> Sample:
-        """The first one takes the span longer.
+        """Takes a sample. The first call takes ``span_s`` longer, to measure the load.
 
         :raises SheepdogError: no node lists the members.
         """

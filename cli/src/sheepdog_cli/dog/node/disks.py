@@ -65,7 +65,7 @@ def info(session: Session, every: AllNodes = False, raw: Raw = False, as_json: J
 
 
 def _more_disks(session: Session, node: Node | None) -> list[admin.Disk]:
-    """More than 64, which that answer has no room for, of a sheep that has another way to tell."""
+    """The disks from the health report, for a node with more than the 64 that fit into the answer to MD_INFO."""
     disks = health(session, node).get("disks", {})
     return [
         admin.Disk(number, free, size - free, os.fsencode(path))

@@ -1,4 +1,4 @@
-"""What a sheep says of itself and of the state of the cluster."""
+"""Fetches the health report of a sheep, and reports failed requests for information."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def getting(what: str) -> Iterator[None]:
         fail(f"failed to get {what} information: {classic_words(error)}")
 
 
-def health(session: Session, node: Node | None = None) -> dict[str, Any]:  # Any: as HEALTH says
-    """Of the contacted sheep, or of ``node``; empty from one of the original.
+def health(session: Session, node: Node | None = None) -> dict[str, Any]:  # Any: CBOR values
+    """The health report of the contacted sheep, or of ``node``. It is empty for a sheep of the original.
 
     :raises TransportError: as ``Session.call``.
     """

@@ -28,7 +28,7 @@ from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
 
 LOOK_S = 0.5
-EXPLAIN_S = 10.0  # between two looks at what may hold up a drain
+EXPLAIN_S = 10.0  # between two health checks for problems that may delay a drain
 
 Host = Annotated[str, Argument(metavar="<host>")]
 
@@ -102,7 +102,7 @@ def drain(
 
 
 class Obstacles:
-    """Tells whoever waits for data to be moved about each problem of the cluster, once."""
+    """Reports each problem of the cluster once, while the user waits for data to move."""
 
     def __init__(self, cluster: Client, progress: Progress, what: str) -> None:
         self._cluster = cluster

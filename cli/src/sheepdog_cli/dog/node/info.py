@@ -20,7 +20,7 @@ app = Typer()
 
 
 def percent(used: int, size: int) -> int:
-    """Truncated; 0 of nothing."""
+    """The percentage, rounded down; 0 if the size is 0."""
     return used * 100 // size if size else 0
 
 

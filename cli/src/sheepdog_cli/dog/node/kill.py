@@ -1,4 +1,4 @@
-"""``dog node kill``: one node stops in order."""
+"""``dog node kill``: stops one node cleanly."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ def prepare(paths: Sequence[str], host: str, force: bool, erase: bool) -> list[s
         fail(f"Failed to plug the disk: {error}")
     directories = [found[path].mount_point if path in found else path for path in paths]
     for directory in directories if local else ():
-        with suppress(OSError):  # the node says what is wrong with it
+        with suppress(OSError):  # the node reports an unusable directory
             if set(os.listdir(directory)) <= {"lost+found"}:
                 give_to_service(directory)
     return directories

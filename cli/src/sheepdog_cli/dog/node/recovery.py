@@ -1,4 +1,4 @@
-"""``dog node recovery``: who recovers, and how fast it may."""
+"""``dog node recovery``: shows the nodes in recovery, and throttles them."""
 
 from __future__ import annotations
 

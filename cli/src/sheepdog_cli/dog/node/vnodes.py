@@ -1,4 +1,4 @@
-"""``dog node vnodes set``: another number of virtual nodes."""
+"""``dog node vnodes set``: changes the number of virtual nodes."""
 
 from __future__ import annotations
 

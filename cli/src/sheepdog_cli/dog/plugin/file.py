@@ -1,4 +1,4 @@
-"""``dog plugin file``: what a plugin brings for other programs, such as alert rules for Prometheus."""
+"""``dog plugin file``: prints the files that a plugin ships for other programs, such as alert rules for Prometheus."""
 
 from __future__ import annotations
 

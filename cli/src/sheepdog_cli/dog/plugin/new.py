@@ -1,4 +1,4 @@
-"""``dog plugin new``: a directory with a small plugin that works, for its author to go on with.
+"""``dog plugin new``: generates a small working plugin as a starting point for its author.
 
 ``plugin_projects/`` has one for each kind, called ``sample``, and in ``any/`` what they have in common, for a kind
 called ``kind``. They are copied with these two words replaced, in names of files too.
@@ -24,7 +24,7 @@ from sheepdog_cli.dog.session import EXIT_EXISTS, complain, fail, misuse
 from sheepdog_cli.dog.suggestions import one_of
 
 PROJECTS = files("sheepdog_cli") / "plugin_projects"
-SHEEPDOG = "sheepdog-cli[all]"  # what the project's CI installs, unless we know better
+SHEEPDOG = "sheepdog-cli[all]"  # what the project's CI installs, unless this Sheepdog came from a VCS URL
 LEFT_OUT = ("__pycache__", ".pyc")
 
 app = Typer()
@@ -77,7 +77,7 @@ def understood_name(kind: str, word: str) -> str:
 
 
 def distribution(kind: str, name: str) -> str:
-    """What pip calls it."""
+    """The name of the plugin's distribution."""
     return f"sheepdog-{kind}-{name}".replace("_", "-")
 
 
@@ -93,7 +93,7 @@ def refuse_taken(kind: str, name: str) -> None:
 
 
 def copy(source: Traversable, target: Path, kind: str, name: str) -> None:
-    """``target`` is what ``source`` is, for this kind and name."""
+    """Copies the template ``source`` to ``target``, substituting this kind and name."""
     if source.is_dir():
         target.mkdir(parents=True, exist_ok=True)
         for entry in source.iterdir():
@@ -105,7 +105,7 @@ def copy(source: Traversable, target: Path, kind: str, name: str) -> None:
 
 
 def renamed(text: str, kind: str, name: str) -> str:
-    """A text of a sample as that of the plugin."""
+    """Substitutes the plugin's kind and name in a text of the template."""
     words = {
         "sample": name,
         "SAMPLE": name.upper(),

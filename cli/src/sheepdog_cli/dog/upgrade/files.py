@@ -1,4 +1,4 @@
-"""``dog upgrade``: single files of old releases in today's form. Needs no daemon.
+"""``dog upgrade``: converts single files of old releases to the current format. It needs no daemon.
 
 Layouts of releases 0.7 and 0.8 (the current ones are in docs/reference/on-disk.md and
 docs/reference/data-model.md#inode): inodes had no reference array, a table of child ids where ``btree_counter`` and

@@ -1,8 +1,8 @@
-"""``dog upgrade store-convert``: the objects of a stopped sheep, moved to where the other store looks for them.
+"""``dog upgrade store-convert``: moves the objects of a stopped sheep into the layout of the other store.
 
-Files are renamed inside their disk, so nothing is copied, and what was interrupted is finished by running it again. The
-sheep then always opens the new store, whatever the cluster is formatted with (``node_config``); the other sheep of the
-cluster need not be converted.
+Files are renamed within their disk, so nothing is copied. Running the command again finishes an interrupted conversion.
+The sheep then always opens the new store, whatever the cluster is formatted with (``node_config``). The other sheep of
+the cluster need not be converted.
 """
 
 from __future__ import annotations
@@ -92,9 +92,9 @@ def _objects(disk: str) -> Iterator[tuple[str, str, int]]:
 
 
 def convert_disk(disk: str, target: str) -> int:
-    """Every live object of the disk is where ``target`` looks for it; returns how many were moved. Survives power loss.
+    """Durably moves every live object of the disk into the layout of ``target``. Returns how many it moved.
 
-    :raises OSError: some were moved.
+    :raises OSError: the conversion is incomplete; some objects may have been moved.
     """
     for name in places(target):
         os.makedirs(os.path.join(disk, name), 0o770, exist_ok=True)

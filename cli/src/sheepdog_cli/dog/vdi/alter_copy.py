@@ -1,4 +1,4 @@
-"""``dog vdi alter-copy``: another number of copies."""
+"""``dog vdi alter-copy``: changes the number of replicas of a volume."""
 
 from __future__ import annotations
 
@@ -70,6 +70,6 @@ def alter_copy(session: Session, shown: VolumeName, redundancy: Copies = None, f
         response = session.call(Op.ALTER_VDI_COPY, variant=variant)
         if response.result != Result.SUCCESS:
             complain(describe(response.result))
-            inode.write_header(header)  # what was refused has changed nothing
+            inode.write_header(header)  # restores the header, so that a refusal changes nothing
             fail(failure)
     complain(f"{shown}'s redundancy level is set to {copies}, the old one was {header.nr_copies}.")

@@ -1,4 +1,4 @@
-"""``dog vdi backup``: what differs between two snapshots, as a stream."""
+"""``dog vdi backup``: writes the differences between two snapshots as a stream."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def backup(
 def _differences(session: Session, old: volume.Inode, new: volume.Inode) -> Iterator[BackupRecord]:
     size = new.object_bytes
     before, after = dict(old.map.items()), dict(new.map.items())
-    # Objects of snapshots never change, so what both name is one and the same.
+    # The objects of snapshots never change, so an object that both maps refer to is identical.
     indexes = sorted(index for index in before.keys() | after.keys() if before.get(index) != after.get(index))
     with Progress(size * len(indexes), data_on_stdout=True) as progress:
         for index in indexes:

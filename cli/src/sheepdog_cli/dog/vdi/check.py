@@ -1,4 +1,4 @@
-"""``dog vdi check``: compares the copies of a vdi and repairs them."""
+"""``dog vdi check``: compares the replicas of a volume and repairs them."""
 
 from __future__ import annotations
 
@@ -53,18 +53,18 @@ def refuse_while_awaited(session: Session) -> None:
     try:
         problems = management.cluster(session).health().problems
     except SheepdogError:
-        return  # an older sheep cannot tell, and the check itself meets any other trouble
+        return  # an older sheep has no health report, and the check reports any other error
     if absent := next((problem for problem in problems if problem.about == "absent"), None):
         fail(f"Nothing was checked: {absent.text}. Try again when 'dog cluster health' no longer reports that")
 
 
 def check_objects(session: Session, header: InodeHeader, oids: list[int], locator: Locator, *, dry_run: bool) -> bool:
-    """The objects were compared and repaired, and that was said; with --dry-run only compared.
+    """Compares and repairs the objects, and prints the findings. With ``--dry-run`` it only compares them.
 
     Returns whether the command is to fail: a dry run has found a fault, or one remains in a thin cluster. In a classic
     cluster a repair ends with 0 whatever it finds, as the original's does.
 
-    :raises Quit: one could not be looked at; said on stderr.
+    :raises Quit: an object could not be checked; the error was printed.
     """
     progress = Progress(sum(object_bytes(oid, header.block_size_shift) for oid in oids))
 

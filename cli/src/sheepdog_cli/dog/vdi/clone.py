@@ -127,7 +127,7 @@ def _share(session: Session, snapshot: InodeHeader, target: str, disk_class: str
 
 
 def _copy(session: Session, source: volume.Inode, target: str, disk_class: str | None, *, prealloc: bool) -> int:
-    """A volume that shares no object with the snapshot. Clients cannot open it until it has all of them."""
+    """Creates a volume that shares no object with the snapshot. Clients cannot open it until the copy is complete."""
     header = source.header
     claim: Claim | None
     try:
@@ -147,7 +147,7 @@ def _copy(session: Session, source: volume.Inode, target: str, disk_class: str |
 
 
 def _claim(session: Session, like: InodeHeader, target: str, disk_class: str | None) -> Claim:
-    """The new, incomplete volume. It replaces what a killed copy of the same snapshot has left."""
+    """Creates the volume, marked incomplete. It replaces the remains of a killed copy of the same snapshot."""
     why = (
         f"is being copied from snapshot {like.snap_id} of {name_text(like.name)}; "
         f"if that was interrupted, repeat the command or delete the volume"
@@ -178,7 +178,7 @@ def _complete(session: Session, source: volume.Inode, claim: Claim, target: str)
 
 
 def _remove(session: Session, target: str, vid: int) -> None:
-    """The incomplete volume is gone. Another one that has the name by now stays."""
+    """Deletes the incomplete volume, but not another one that has taken its name meanwhile."""
     try:
         try:
             cluster(session).send_command(commands.Delete(name=name_bytes(target), vid=vid))
@@ -213,7 +213,7 @@ def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> N
 
 
 def _write_reserved(target: volume.Inode, index: int, data: bytearray) -> None:
-    """A thin cluster reserves an object's space only if it is created empty. The map names it once it is whole."""
+    """A thin cluster reserves an object's space only if it is created empty. The map is updated after the data."""
     header = target.header
     for body in (b"", data):
         volume.write_object(

@@ -1,4 +1,4 @@
-"""What several subcommands do alike."""
+"""Helpers that several volume commands share."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def volume_size(text: str) -> int:
 
 
 def check_meant(text: str, size: int) -> None:
-    """A size that the user hardly means is a usage error, which says what to type instead of ``text``."""
+    """Raises a usage error for a size that the user is unlikely to mean, and says what to type instead of ``text``."""
     reason = doubt(text, size)
     if reason is not None:
         misuse(reason)
 
 
 def open_failure(name: str, selector: Selector, text: str) -> str:
-    """The line that says that a vdi could not be opened."""
+    """The error message for a volume that could not be opened."""
     tag = os.fsdecode(selector.tag)
     return f"Failed to open VDI {name} (snapshot id: {selector.snap_id} snapshot tag: {tag}): {text}"
 
@@ -58,8 +58,8 @@ def open_inode(
 ) -> volume.Inode:
     """The inode of a vdi or snapshot.
 
-    :param then: the command's own line, printed behind the reason when it fails.
-    :raises Quit: it cannot be opened; said on stderr.
+    :param then: the command's own line, printed after the reason when it fails.
+    :raises Quit: it cannot be opened; the error was printed.
     """
 
     def opened(chosen: Selector) -> volume.Inode:
@@ -84,7 +84,7 @@ def open_inode(
 
 
 def _complain_incomplete(session: Session, name: str) -> None:
-    """If the vdi is being filled, that is said on stderr."""
+    """Prints the reason on stderr if the volume is marked incomplete."""
     from sheepdog.model.settings import DETAILS, INCOMPLETE
     from sheepdog_cli.dog.management import settings
 
@@ -119,7 +119,7 @@ def as_tag(session: Session, name: str, selector: Selector, error: SheepdogError
 
 
 def complain_object(error: BaseException) -> None:
-    """If an object could not be read or written, that is said on stderr."""
+    """Prints the error on stderr if an object could not be read or written."""
     cause = error if isinstance(error, (volume.ObjectReadError, volume.ObjectWriteError)) else error.__cause__
     if isinstance(cause, (volume.ObjectReadError, volume.ObjectWriteError)):
         complain(str(cause))
@@ -127,7 +127,7 @@ def complain_object(error: BaseException) -> None:
 
 @contextmanager
 def failing_with(line: str | None) -> Iterator[None]:
-    """Refused and unanswered requests inside end the command: the reason on stderr, then ``line``."""
+    """A refused or unanswered request in the block ends the command. The reason is printed, and then ``line``."""
     try:
         yield
     except (RequestError, TransportError) as error:
@@ -151,10 +151,10 @@ def strips_of(redundancy: CopyPolicy | None) -> int:
 
 
 def choose_redundancy(session: Session, policy: int, name: str | None, failure: str) -> None:
-    """The cluster knows which plugin makes the strips of new volumes: the one called ``name``, or the only one.
+    """Tells the cluster which plugin encodes the shards of new volumes: the one called ``name``, or the only one.
 
-    :param failure: what did not come about if it cannot know, the begin of the line that says why.
-    :raises Quit: it cannot.
+    :param failure: the start of the error message.
+    :raises Quit: the plugin cannot be selected.
     """
     from sheepdog.client.management import Client, SheepTooOld
 

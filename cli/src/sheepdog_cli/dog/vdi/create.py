@@ -128,12 +128,12 @@ def create(
 def make(
     session: Session, new: NewVolume, disk_size: int, check: Callable[[], None] = lambda: None, *, fitting: bool = False
 ) -> Made:
-    """The volume that ``new`` describes exists.
+    """Creates the volume that ``new`` describes.
 
-    :param disk_size: bytes that a guest sees.
-    :param check: is called before anything is asked or made, if the size is possible.
-    :param fitting: its objects are larger than usual if it needs that.
-    :raises Quit: there is none; said on stderr.
+    :param disk_size: the bytes that a guest sees.
+    :param check: is called if the size is valid, before any prompt or change.
+    :param fitting: use larger objects than the default if the size requires them.
+    :raises Quit: the volume was not created; the error was printed.
     """
     shown, hyper, encrypted, redundancy = new.name, new.hyper, new.encrypted, new.copies
     name_bytes(shown)  # refuses a long name before anything is asked
@@ -184,7 +184,7 @@ def make(
         if error.result in EXPLAINED and new.disk_class:
             fail(f"{failure}: {error}")
         if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
-            choose_redundancy(session, redundancy.policy, new.plugin, failure)  # perhaps this can say more
+            choose_redundancy(session, redundancy.policy, new.plugin, failure)  # may fail with a more specific message
         fail(f"{failure}: {classic_words(error)}")
     return Made(vid, secret)
 

@@ -1,6 +1,6 @@
 """``dog vdi delete``: the sheep deletes; dog waits until the space is free.
 
-A sheep that takes no orders (the original, release 0.1.0) needs the map cleared before.
+For a sheep without management commands (the original, release 0.1.0), dog clears the block map first.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def delete_volumes(
 def _delete_one(
     session: Session, shown: str, selector: Selector, entries_max: int | None, pace: Pace, *, force: bool, trash: bool
 ) -> int:
-    """The exit code. One that cannot be deleted does not keep the others."""
+    """Deletes one volume or snapshot and returns the exit code, so that a failure does not stop the others."""
     try:
         if entries_max is None:
             if not delete(session, shown, selector, force=force, temporary=not selector, trash=trash, pace=pace):
@@ -148,15 +148,15 @@ def delete(
     trash: bool = False,
     pace: Pace = FULL_SPEED,
 ) -> bool:
-    """The vdi or snapshot is gone, and what it alone held is free; False if that last is not known, as ``wait_freed``.
+    """Deletes the volume or snapshot, and waits until its space is free. Returns the result of ``wait_freed``.
 
-    :param force: also if somebody has it open.
-    :param missing_ok: that there is none is no error.
-    :param inode: of the vdi, if it was read already.
-    :param temporary: the snapshots that backups, mirrors and exports keep of it go too.
+    :param force: delete it even if a client has it open.
+    :param missing_ok: a missing volume is not an error.
+    :param inode: of the volume, if it was read already.
+    :param temporary: also delete the snapshots that backups, mirrors and exports keep of it.
     :param trash: a volume goes into the trash, if the cluster has one.
-    :raises NotOpened: there is none, or it cannot be opened; said on stderr.
-    :raises Quit: refused; said on stderr.
+    :raises NotOpened: it is missing or cannot be opened; the error was printed.
+    :raises Quit: the sheep refused; the error was printed.
     """
     api, batch = cluster(session), pace.batch or 0
     try:
@@ -208,7 +208,7 @@ def _name_temporary(session: Session, shown: str) -> None:
 
 
 def wait_freed(session: Session, shown: str, job: Job) -> bool:
-    """What the deleted vdi held is free; False if dog cannot wait for it, which is said on stderr."""
+    """Waits until the space of the deleted volume is free. If that fails, it prints the reason and returns False."""
     progress = Progress(0, count=True)
 
     def show(state: Job) -> None:
@@ -236,7 +236,7 @@ def _not_opened(shown: str, selector: Selector, error: SheepdogError, missing_ok
     raise NotOpened(EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE) from None
 
 
-# ---- with the protocol's own requests
+# ---- with classic requests
 
 
 def _delete_in_steps(session: Session, shown: str, selector: Selector, inode: volume.Inode, *, pace: Pace) -> None:
@@ -248,7 +248,7 @@ def _delete_in_steps(session: Session, shown: str, selector: Selector, inode: vo
 
 
 def _clear_some(session: Session, shown: str, selector: Selector, entries_max: int, *, pace: Pace, force: bool) -> None:
-    """``-m``: only that many map entries go, the vdi stays."""
+    """``-m``: clears only that many entries of the block map, and keeps the volume."""
     inode = _open(session, shown, selector, missing_ok=False)
     assert inode is not None, "a vdi that is missing is an error here"
     selector = _of_inode(selector, inode)
@@ -261,10 +261,10 @@ def _clear_some(session: Session, shown: str, selector: Selector, entries_max: i
 
 
 def refuse_used(session: Session, shown: str, selector: Selector, failure: str, advice: str) -> None:
-    """Nobody has the vdi or snapshot open.
+    """Ends the command if a client has the volume or snapshot open.
 
-    :raises Quit: somebody has; said on stderr, behind ``failure`` and before ``advice``.
-    :raises SheepdogError: the sheep cannot tell.
+    :raises Quit: it is open; the error was printed between ``failure`` and ``advice``.
+    :raises SheepdogError: the request failed.
     """
     found = users(session.call, name_bytes(shown), selector)
     if found:

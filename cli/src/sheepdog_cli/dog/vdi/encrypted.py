@@ -1,4 +1,4 @@
-"""Which vdis of a listing are encrypted. Their first bytes and their inodes tell, which are read of many at once."""
+"""Finds the encrypted volumes of a listing from their first bytes and their inodes, which it reads in batches."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def with_payloads(session: Session, walked: Iterable[WalkedVdi]) -> Iterator[tup
 
 
 def _read(session: Session, reads: Sequence[tuple[int, int, int]]) -> list[bytearray]:
-    """What was read; nothing where it is refused."""
+    """The data of each read; empty for one that was refused."""
     if not reads:
         return []
     with ending(None, EXIT_SYSTEM):
@@ -45,5 +45,5 @@ def _payload(session: Session, vdi: WalkedVdi, owner: int) -> int | None:
     try:
         header = Header.read(begin)
     except InvalidParameters:
-        return vdi.header.vdi_size  # encrypted in a way that is not known here
+        return vdi.header.vdi_size  # an unknown form of encryption
     return None if header is None else header.payload_bytes(vdi.header.vdi_size)

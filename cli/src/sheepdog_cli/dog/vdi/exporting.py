@@ -1,7 +1,7 @@
-"""``dog vdi export``: an image with the content of a vdi or snapshot.
+"""``dog vdi export``: writes the content of a volume or snapshot as an image.
 
-A working vdi is frozen first, by a snapshot of our own that goes afterwards: the image shows one moment, whoever writes
-meanwhile. What a killed dog left of such snapshots is deleted by the next export of the vdi.
+A working volume is exported from a temporary snapshot, so the image shows one point in time even while clients write.
+If a killed dog leaves such a snapshot, the next export of the volume deletes it.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.remote_disks import OpenDisk, open_remote, volumes_of
 from sheepdog_cli.dog.vdi.walk import walk
 
-TAG = b"dog-vdi-export-"  # of our own snapshots, which go on with something that nobody else draws
-ABANDONED_S = 60.0  # after that a snapshot that nobody has open is not one that is about to be opened
+TAG = b"dog-vdi-export-"  # prefix of the temporary snapshots' tags; a random suffix follows
+ABANDONED_S = 60.0  # a temporary snapshot that is older, and that no client has open, is abandoned
 
 app = Typer()
 
@@ -86,14 +86,14 @@ def export(
         fail(f"Failed to export {shown}: {error}", error.exit_code)
 
 
-# ---- which moment
+# ---- the point in time
 
 
 @contextmanager
 def _frozen(
     session: Session, volumes: ClusterVolumes, shown: str, selector: Selector, source: str | None
 ) -> Iterator[OpenDisk]:
-    """The vdi or snapshot is open, and nobody changes it."""
+    """Opens the snapshot, or a temporary snapshot of the volume. An unused hypervolume is opened directly."""
     inode, name, secret = open_inode(session, shown, selector), name_bytes(shown), None
     if not selector and header_of(inode) is not None:
         secret = passphrase(source, shown, f"Passphrase of VDI {shown}")  # before the moment that the image shows
@@ -111,7 +111,7 @@ def _frozen(
 
 def _remove(volumes: ClusterVolumes, name: bytes, tag: bytes) -> None:
     try:
-        # Requests that nobody waits for may be under way.
+        # Forced, because abandoned requests may still be in flight.
         Client(volumes.call).send_command(commands.Delete(name=name, tag=tag, force=True))
     except SheepdogError as error:
         if isinstance(error, SheepTooOld) or error.result in (Result.NO_VDI, Result.NO_TAG):
@@ -129,7 +129,7 @@ def _clear_abandoned(session: Session, volumes: ClusterVolumes, name: bytes) -> 
             if not users(volumes.call, name, Selector(tag=header.tag)):
                 Client(volumes.call).send_command(commands.Delete(name=name, tag=header.tag))
         except RequestError:
-            pass  # somebody else was quicker
+            pass  # another client was faster
 
 
 # ---- the content
@@ -142,7 +142,7 @@ def _copy(opened: OpenDisk, place: Place, meter: Meter, *, force: bool) -> None:
     needed = sum(piece.length for piece in pieces)
     if not force:
         check_room(place, needed)
-    encrypted = opened.begin > 0  # behind its header
+    encrypted = opened.begin > 0  # the data of an encrypted volume begins after its header
     with open_place(place, size, private=encrypted) as target:
 
         def save(piece: Piece) -> None:
@@ -161,7 +161,7 @@ def _copy(opened: OpenDisk, place: Place, meter: Meter, *, force: bool) -> None:
 
 
 def _pieces(opened: OpenDisk) -> Iterator[Piece]:
-    """What the map names. No more is asked for at once than one request can have."""
+    """The allocated ranges of the block map, in pieces that each fit into one request."""
     disk, inode = opened.disk, opened.inode
     before = 0
     for index, _ in inode.map.items():

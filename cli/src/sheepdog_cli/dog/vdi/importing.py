@@ -1,8 +1,9 @@
-"""``dog vdi import``: a new vdi with the content of an image.
+"""``dog vdi import``: creates a volume with the content of an image.
 
-The vdi has its name from the beginning. A note in the cluster says that it is not complete (``unfinished``), and until
-that is gone no guest gets it. What fails or is interrupted is deleted again. Who was killed could not do that: then the
-next import of the same image goes on with the objects that are missing, and that of another one says what there is.
+The volume has its final name from the start. A note in the cluster marks it as incomplete (``unfinished``), and no
+guest can open it until the note is removed. An import that fails or is interrupted deletes its volume. A killed import
+cannot do that. The next import of the same image then resumes with the missing objects, and that of another image
+reports the incomplete volume.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.dog.vdi.unfinished import Note, drop_note, known_of, put_note
 
 SECTOR_BYTES = 512
-AHEAD_MAX = 16  # chunks that were read of a stream without a known end, and wait until the vdi is large enough
+AHEAD_MAX = 16  # chunks read ahead from a stream of unknown length, so that the volume grows in larger steps
 
 app = Typer()
 
@@ -119,8 +120,8 @@ class _Import:
         self._name = name_bytes(self._shown)
         self._note = Note(shown(word), "", time.time())
         self._version = 0  # of the note that it replaces
-        self._begun = 0  # the vdi that it goes on with
-        self._ours = 0  # the vdi that would be a part of an image if this failed
+        self._begun = 0  # the vid of the volume whose import is resumed
+        self._ours = 0  # the vid of the volume to delete if the import fails
 
     def run(self, *, linked: bool) -> None:
         kind = (self._kind or "").lower()
@@ -135,13 +136,13 @@ class _Import:
                     self._remove()
                 raise
 
-    # ---- what there is already
+    # ---- an existing volume
 
     def _identified(self, identity: str) -> None:
         """Finds out whether there is an import to resume. Ends the command if another volume has the name."""
         call, new = self._volumes.call, self._new
         if identity:
-            # Another import of the same image is not this one, either.
+            # An import of the same image with other options cannot be resumed either.
             how = [new.encrypted or None, new.shift, new.copies, new.plugin, self._kind]
             identity = hashlib.sha256(os.fsencode(f"{identity} {how}")).hexdigest()
         self._note = self._note._replace(identity=identity)
@@ -179,7 +180,7 @@ class _Import:
             complain("To resume, import the same image again with the same options.")
         fail("Use -f to delete the incomplete VDI and start this import.", EXIT_EXISTS)
 
-    # ---- the vdi
+    # ---- the volume
 
     def _open(self, content: Content) -> OpenDisk:
         try:
@@ -205,7 +206,7 @@ class _Import:
         )
 
     def _open_begun(self) -> OpenDisk:
-        """What fails here loses nothing: a passphrase can be wrong."""
+        """Opens the volume to resume its import. A failure here, such as a wrong passphrase, does not delete it."""
         self._record_plain(self._begun)
         opened = open_remote(
             self._session, self._volumes, self._shown, vid=self._begun, source=self._new.passphrase_file
@@ -220,12 +221,12 @@ class _Import:
         return opened
 
     def _record_plain(self, vid: int) -> None:
-        """An image that begins like an encrypted vdi does not become one."""
+        """Records the volume as unencrypted, even if the image begins like an encrypted volume."""
         if not self._new.encrypted:
             write_record(self._volumes.call, vid, PLAIN)
 
     def _remove(self) -> None:
-        """Nothing is left of the vdi."""
+        """Deletes the incomplete volume."""
         try:
             Client(self._volumes.call).send_command(commands.Delete(name=self._name, force=True, vid=self._ours))
             complain(f"VDI {self._shown} was incomplete and has been deleted")
@@ -260,8 +261,10 @@ class _Import:
                 room.stop()
 
     def _known(self, opened: OpenDisk) -> Callable[[int], bool]:
-        """What is there of an import that goes on. An object that its map names was written as a whole, if one request
-        was enough for it."""
+        """A predicate for the offsets that a resumed import can skip.
+
+        An object in the block map was written completely, provided that it fits into one request.
+        """
         size = opened.disk.object_bytes
         if not self._begun or size > DATA_BYTES_MAX:
             return lambda offset: False
@@ -270,7 +273,7 @@ class _Import:
         return lambda offset: offset // size in there
 
     def _growing(self, chunks: Iterator[Chunk], opened: OpenDisk) -> Iterator[Chunk]:
-        """The vdi is large enough for each chunk, and in the end has the size of all."""
+        """Yields the chunks, and grows the volume before each as needed. Its final size is that of all chunks."""
         disk, inode = opened.disk, opened.inode
         waiting: deque[Chunk] = deque()
 
@@ -297,5 +300,5 @@ class _Import:
 
 
 def _whole(size: int) -> int:
-    """Whole sectors, as disks have."""
+    """The size, rounded up to whole sectors."""
     return -(-size // SECTOR_BYTES) * SECTOR_BYTES

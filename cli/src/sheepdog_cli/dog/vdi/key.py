@@ -1,4 +1,4 @@
-"""``dog vdi key``: the passphrases that open an encrypted vdi, and which sheep has its key."""
+"""``dog vdi key``: manages the passphrases of an encrypted volume, and loads its key into a sheep."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def change(
     """Replace a passphrase."""
     inode, header = _open(session, shown)
     slot, key = unlocked(inode, header, source)
-    # The new key first: the volume has a good one at any time.
+    # The new key is added first, so that the volume always has a usable one.
     _store(session, shown, header, lambda: header.add(_new(new_source, shown), key, os.urandom))
     _store(session, shown, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
@@ -121,7 +121,7 @@ def _new(source: str | None, shown: str) -> bytes:
 
 
 def _store(session: Session, shown: str, header: Header, change: Callable[[], list[HeaderWrite]]) -> None:
-    """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
+    """Writes the change to the header, unless the volume or its keys have changed while dog asked for a passphrase."""
     from sheepdog.client.plain import write_changes
 
     with reporting((InvalidParameters, ConfigError)):
@@ -139,7 +139,7 @@ def _store(session: Session, shown: str, header: Header, change: Callable[[], li
 
 
 def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
-    """A snapshot is what it was, its keys too."""
+    """Warns that existing snapshots keep their old keys."""
     name = inode.header.name
     if any(walked.header.is_snapshot and walked.header.name == name for walked in walk(session, name=name)):
         complain("Snapshots of the VDI still open with the passphrases that it had when they were made.")

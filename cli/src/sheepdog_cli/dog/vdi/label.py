@@ -1,4 +1,4 @@
-"""``dog vdi label``: puts labels on a vdi, takes them off, and shows them."""
+"""``dog vdi label``: sets, removes and shows the labels of a volume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``dog vdi limit``: how much guests may ask of a vdi, through each sheep; and how often they had to wait for it."""
+"""``dog vdi limit``: the rate limits of a volume, which apply on each sheep, and how often requests were delayed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ app = Typer()
 
 
 class Felt(NamedTuple):
-    """Requests that wait now, that waited since the sheep started, and for how long together."""
+    """Throttling statistics: the requests waiting now, those delayed since the sheep started, and their total delay."""
 
     waiting: int = 0
     delayed: int = 0
@@ -75,7 +75,7 @@ def _change(
 
 
 def _parsed(requests: str | None, rate: str | None, burst: str | None) -> tuple[int | None, int | None, float | None]:
-    """:raises Usage: a limit makes no sense; said on stderr."""
+    """:raises Usage: a limit is invalid; the error was printed."""
     iops = bandwidth = seconds = None
     if requests is not None and (iops := parse_iops(requests)) is None:
         misuse(f"Invalid number of requests '{requests}': use a number such as 500 or 20k, or none")
@@ -93,7 +93,7 @@ def _parsed(requests: str | None, rate: str | None, burst: str | None) -> tuple[
 
 
 def _felt(session: Session) -> defaultdict[bytes, Felt]:
-    """What all sheep say together."""
+    """The throttling statistics of each volume, summed over all sheep."""
     session.load_nodes()
     found: defaultdict[bytes, Felt] = defaultdict(Felt)
     for member in ask_members(session):

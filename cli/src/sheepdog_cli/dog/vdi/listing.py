@@ -1,8 +1,8 @@
 """``dog vdi list``.
 
-A vdi that exists and that nobody can read at present has a row too, marked with ``!``: in place of the time of its
-creation it says ``unavailable`` or ``lost``, sizes are unknown. Encrypted vdis have an ``e``, and the size that guests
-see. A terminal gets the bytes that a thin cluster really stores, in place of the original's count of objects.
+A volume that is currently unreadable has a row too, marked with ``!``. It shows ``unavailable`` or ``lost`` in place of
+the creation time, and its sizes are unknown. Encrypted volumes have an ``e``, and the size that guests see. A terminal
+gets the bytes that a thin cluster really stores, in place of the original's count of objects.
 """
 
 from __future__ import annotations

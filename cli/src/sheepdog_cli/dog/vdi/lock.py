@@ -1,4 +1,4 @@
-"""``dog vdi lock``: who holds which vdi."""
+"""``dog vdi lock``: lists and releases the locks of volumes."""
 
 from __future__ import annotations
 

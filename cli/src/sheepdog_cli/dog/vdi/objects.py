@@ -33,7 +33,7 @@ app = Typer(
 
 
 def check_index(index: int | None) -> None:
-    """:raises Quit: the index is beyond what any vdi can have; said on stdout."""
+    """:raises Quit: no volume can have that index; the error was printed on stdout."""
     if index is not None and index >= INDEX_LIMIT:
         sys.stdout.write("The offset is too large!\n")
         raise Quit(EXIT_FAILURE)

@@ -44,7 +44,7 @@ def encrypt(session: Session, shown: str, vid: int, secret: bytes, object_bytes:
 
     try:
         inode = volume.Inode.read(session.call, vid)
-        set_record(inode, ENCRYPTED)  # first: a guest that comes too early is refused, and does not get a plain disk
+        set_record(inode, ENCRYPTED)  # first, so that an early guest is refused and does not get a plain disk
         write_changes(inode, Header.make(secret, header_bytes(object_bytes), os.urandom)[1])
     except (SheepdogError, KeyboardInterrupt) as error:
         with suppress(RequestError, TransportError):
@@ -63,10 +63,10 @@ def snapshot(session: Session, inode: volume.Inode, tag: bytes) -> tuple[int, in
     """Takes a snapshot. Returns the new vid of the volume, and the vid of the snapshot."""
     header = inode.header
     with failing_with(None):
-        # The daemon copies the tag with the inode that becomes the snapshot, so the tag must stand there before.
+        # The daemon copies the tag with the inode that becomes the snapshot, so the tag must be written first.
         volume.set_tag(inode, tag)
     made = volume.create_like(session.call, header.name, header, base_vid=header.vdi_id, snapshot=True)
-    # If another client was quicker, the snapshot is of what was the working volume by then, and the sheep says its vid.
+    # If another client was faster, the snapshot is of the newer working volume, whose vid the sheep returns.
     return made.vid, made.attr_id or header.vdi_id
 
 

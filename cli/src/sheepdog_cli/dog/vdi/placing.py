@@ -12,7 +12,7 @@ from sheepdog_cli.dog.session import EXIT_SYSTEM, REQUEST_ERRORS, Session, repor
 
 
 def is_thin(session: Session) -> bool:
-    """:raises Quit: the sheep does not say; the reason is on stderr."""
+    """:raises Quit: the request failed; the error was printed."""
     with asking("cluster information"):
         return placing.is_thin(session.call)
 

@@ -85,7 +85,7 @@ def read(
 
 
 def _as_stored(shown: str, inode: volume.Inode, source: str | None) -> volume.Volume:
-    """The LUKS2 disk: as it is, or with a passphrase so that other tools find zeros where nothing was written."""
+    """The raw LUKS2 disk. With a passphrase, its unwritten ranges are filled so that other tools decrypt zeros."""
     if source is None and record_of(inode) == ENCRYPTED:
         return volume.Volume(inode)  # also if its header is lost, to save what is left
     header = header_of(inode)
@@ -177,7 +177,7 @@ def _record_encryption(
     disk: volume.Volume, source: _Source, offset: int, length: int | None, *, as_stored: bool
 ) -> None:
     """Only ``--encrypted`` makes the vdi an encrypted one, whatever the input looks like."""
-    head_bytes = HEAD_BYTES if length is None else min(length, HEAD_BYTES)  # a pipe may stay open behind the length
+    head_bytes = HEAD_BYTES if length is None else min(length, HEAD_BYTES)  # a pipe may stay open after that length
     if as_stored and offset == 0:
         record = ENCRYPTED
     elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(head_bytes):
@@ -209,7 +209,7 @@ def _does_not_fit(name: str, offset: int, size: int, what: str, written: str) ->
 
 
 def _is_endless(source: BinaryIO) -> bool:
-    """A device such as /dev/urandom fills whatever there is: nobody means all of it."""
+    """Whether the input is a character device such as /dev/urandom, which is meant to fill the rest of the volume."""
     try:
         return stat.S_ISCHR(os.fstat(source.fileno()).st_mode)
     except OSError:
@@ -217,9 +217,9 @@ def _is_endless(source: BinaryIO) -> bool:
 
 
 def _write_piece(disk: volume.Volume, piece: volume.Piece, source: _Source, progress: Progress) -> bool:
-    """The range has what stdin gave, and behind its end what it had. False when stdin ended.
+    """Fills the range from stdin. Returns False if stdin ends first; the rest of the range is then unchanged.
 
-    A whole object of zeros is not made where there is none, so the copy of a thin volume is thin.
+    A whole object of zeros is not created where none exists, so the copy of a thin volume is thin.
     """
     start = piece.object_index * disk.inode.object_bytes - disk.base
     whole = piece.offset == 0 and piece.length == min(disk.inode.object_bytes, disk.size - start)

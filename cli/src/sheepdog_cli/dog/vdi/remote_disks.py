@@ -1,4 +1,4 @@
-"""Open vdis for commands that outlive the sheep they talk to."""
+"""Opens volumes for commands that must survive the failure of the contacted sheep."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sheepdog_cli.dog.vdi.common import open_inode
 
 
 class OpenDisk(NamedTuple):
-    """A vdi as guests see it. What it had when it was opened is in ``inode``, from ``begin`` on."""
+    """A volume as guests see it. ``inode`` is as it was at opening, and the guest's data starts at offset ``begin``."""
 
     disk: RemoteVolume
     inode: volume.Inode
@@ -28,8 +28,8 @@ class OpenDisk(NamedTuple):
 def volumes_of(session: Session, command: str) -> ClusterVolumes:
     """The volumes of the cluster that the command is about.
 
-    :param command: what other users see as the holder of an open volume.
-    :raises SheepdogError: its sheep does not open volumes for others.
+    :param command: the name that other clients see as the user of an open volume.
+    :raises SheepdogError: the sheep cannot open volumes for other processes.
     """
     volumes = ClusterVolumes(session.address, user=whoever(command), connect=session.connect)
     volumes.check()
@@ -47,13 +47,13 @@ def open_remote(
     secret: bytes | None = None,
     read_only: bool = False,
 ) -> OpenDisk:
-    """The vdi or snapshot is open, as it is stored: a sheep needs no key, and shows what is not complete yet.
+    """Opens the volume or snapshot as it is stored, so the sheep needs no key and also serves an incomplete volume.
 
-    :param vid: its number, without which nobody finds one that is not complete.
+    :param vid: required for an incomplete volume, which cannot be found by name.
     :param source: the value of ``--passphrase-file``.
     :param secret: its passphrase, if it is encrypted and was asked for already.
-    :raises Quit: it is not; said on stderr.
-    :raises SheepdogError: likewise, not said yet.
+    :raises Quit: it cannot be opened; the error was printed.
+    :raises SheepdogError: it cannot be opened; the caller prints the error.
     """
     inode = volume.Inode.read(volumes.call, vid) if vid else open_inode(session, shown, selector)
     snapshot = inode.header.snap_id if selector else None

@@ -1,4 +1,4 @@
-"""``dog vdi resize``: a vdi grows to a size, or by one (``+1G``)."""
+"""``dog vdi resize``: grows a volume to a size, or by an amount (``+1G``)."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""``dog vdi restore``: a new snapshot from an old one and a backup stream.
+"""``dog vdi restore``: creates a snapshot from an older one and a backup stream.
 
-The protocol has no "make this a snapshot of that": a snapshot is what a working vdi becomes when a new one takes its
-place. So a working vdi is made on top of the chosen snapshot, the differences are written to it, and then the former
-working vdi is put back in its place, which turns the restored one into a snapshot.
+The protocol cannot create a snapshot directly: a working volume becomes a snapshot when a new one replaces it. So dog
+creates a working volume on top of the chosen snapshot and writes the differences to it. It then puts the former working
+volume back, which turns the restored one into a snapshot.
 
-A working vdi without changes of its own is deleted first and made again afterwards, as the original does. One with
-changes is kept: it becomes a snapshot without tag itself, and the name goes on from it.
+A working volume without changes of its own is deleted first and created again afterwards, as in the original. One with
+changes is kept: it becomes an untagged snapshot, and the new working volume starts from that.
 """
 
 from __future__ import annotations
@@ -89,13 +89,13 @@ def restore(
     def read(count: int) -> bytes:
         return rest.pop() if rest else stream.read(count)
 
-    # The stream is looked at before anything changes.
+    # The header of the stream is checked before anything changes.
     if not _is_backup(head):
         fail("The backup file is corrupted", EXIT_SYSTEM)
     sizes = {redundancy_text(base.header.nr_copies, base.header.copy_policy): _length(stream, consume=dry_run)}
     check_room(session, f"restore {shown}", sizes, dry_run=dry_run, skip=no_space_check, sparse=True)
-    with suppress(SheepdogError):  # no working vdi, which the next step finds out
-        # For a while the name has other content, which a guest would write into.
+    with suppress(SheepdogError):  # there is no working volume, which the next step handles
+        # During the restore the name refers to other content, which a guest would write to.
         refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
     _refuse_restricted(session, shown)
     current = _current(session, shown)
@@ -131,10 +131,10 @@ def _restore(
     *,
     pace: Pace,
 ) -> int:
-    """The number of the restored snapshot."""
+    """Restores the stream, and returns the vid of the new snapshot."""
     name = ClosedName(session.call, name_bytes(shown))
     ours = _takes_orders(session, shown)
-    saved = _settings(session, shown) if ours else []  # they go with the working vdi, if that is deleted
+    saved = _settings(session, shown) if ours else []  # deleting the working volume also deletes these
     resume = _make_room(session, shown, current, careful=ours, pace=pace)
     change_settings(session.call, saved)
     resume_vid = resume.vid if resume else 0
@@ -157,7 +157,7 @@ def _restore(
 
 
 def _takes_orders(session: Session, shown: str) -> bool:
-    """A sheep that does not is asked for nothing that the original dog does not ask for."""
+    """Whether the sheep knows management commands. One that does not gets only the requests of the original dog."""
     try:
         with suppress(RequestError):
             cluster(session).send_command(commands.Users(name=name_bytes(shown), id=0, tag=b""))
@@ -173,7 +173,7 @@ def _settings(session: Session, shown: str) -> list[Change]:
 
 
 def _say_where(session: Session, shown: str, made: int) -> None:
-    """Names the new snapshot on a terminal, and how to go on: people expect the volume itself to be restored."""
+    """Tells a terminal the new snapshot and how to roll back to it, because users expect the volume to be restored."""
     number = "ID"
     with suppress(SheepdogError):
         if _takes_orders(session, shown):
@@ -215,9 +215,11 @@ class _Resume(NamedTuple):
 def _make_room(
     session: Session, shown: str, current: volume.Inode | None, *, careful: bool, pace: Pace
 ) -> _Resume | None:
-    """``None`` stands for the restored snapshot itself.
+    """Deletes the working volume if it has no changes of its own, and returns the parent for the next one.
 
-    :param careful: the parent is read too: it may be deleted, or have objects that the working vdi has discarded.
+    ``None`` stands for the restored snapshot itself.
+
+    :param careful: also read the parent, which may be deleted, or have objects that the working volume has discarded.
     """
     if current is None:
         return None
@@ -240,7 +242,7 @@ def _make_room(
 
 
 def _apply(session: Session, base: volume.Inode, vid: int, read: Callable[[int], bytes]) -> None:
-    """The differences are written to the vdi ``vid``, whose map is still that of ``base``."""
+    """Writes the differences to the volume ``vid``, whose block map is still that of ``base``."""
     buffer = bytearray(base.buffer)
     buffer[560:564] = vid.to_bytes(4, "little")
     disk = volume.Volume(volume.Inode(session.call, buffer), flags=Flag.DIRECT)
@@ -252,7 +254,7 @@ def _apply(session: Session, base: volume.Inode, vid: int, read: Callable[[int],
             _check(record, disk)
             room.take(disk.inode.object_bytes)
             if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(base) is None:
-                set_record(disk.inode, PLAIN)  # a guest wrote that, and a stream has no place for the record
+                set_record(disk.inode, PLAIN)  # a guest wrote that header, and a stream does not carry the record
             disk.write_piece(volume.Piece(record.index, record.offset, len(record.data)), record.data)
             progress.set(min((record.index + 1) * disk.inode.object_bytes, disk.size))
         progress.set(disk.size)
@@ -275,7 +277,7 @@ def _check(record: BackupRecord, disk: volume.Volume) -> None:
 def _undo(
     session: Session, shown: str, like: InodeHeader, resume_vid: int, saved: Sequence[Change], *, pace: Pace
 ) -> None:
-    """After a failure: the half restored vdi is gone and the name has its working vdi back."""
+    """After a failure, deletes the partly restored volume and brings back the former working volume."""
     try:
         delete(session, shown, pace=pace)
         if resume_vid:

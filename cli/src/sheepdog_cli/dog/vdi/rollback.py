@@ -1,4 +1,4 @@
-"""``dog vdi rollback``: back to a snapshot."""
+"""``dog vdi rollback``: rolls a volume back to a snapshot."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ def rollback(
         misuse("Please specify the '-s' option")
     header = open_inode(session, shown, selector, header_only=True).header
     if not force:
-        with suppress(*REQUEST_ERRORS):  # no working vdi; else the order says so, too
+        with suppress(*REQUEST_ERRORS):  # no working volume, or an error that the rollback reports too
             refuse_used(session, shown, NO_SELECTOR, f"Failed to roll {shown} back", ADVICE)
         confirm(QUESTION)
     try:
-        # By its number, which is what was looked at; another snapshot may have the tag by now.
+        # By the id that was looked up, because another snapshot may have the tag by now.
         done = cluster(session).roll_back(
             (api_name(shown), header.snap_id), force=force, batch=batch or 0, pause_s=pause_s
         )
@@ -79,9 +79,9 @@ def _refused(shown: str, error: SheepdogError) -> NoReturn:
 
 
 def _in_steps(session: Session, shown: str, header: InodeHeader, pace: Pace) -> int:
-    """With the protocol's own requests."""
+    """Rolls back with classic requests."""
     try:
-        # Without a working vdi there is nothing to discard: an earlier rollback was interrupted behind this.
+        # The working volume is missing if an earlier rollback was interrupted after this step.
         delete(session, shown, missing_ok=True, pace=pace)
     except Quit:
         fail("Failed to delete the current state")

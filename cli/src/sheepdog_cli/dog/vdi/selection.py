@@ -1,4 +1,4 @@
-"""Which vdis a command is about: those that it names, and those with the labels of ``--label``."""
+"""Selects the volumes of a command: those that it names, and those with the labels of ``--label``."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def known(session: Session) -> dict[bytes, dict[str, str]]:
 def chosen(session: Session, names: Sequence[str] | None, label: Sequence[str] | None) -> list[str]:
     """The names, and then those of all vdis with the labels of ``--label``, each once.
 
-    :raises Usage: neither was given, or a label is none.
-    :raises Quit: no vdi has the labels; said on stderr.
+    :raises Usage: neither was given, or a label is invalid.
+    :raises Quit: no volume has the labels; the error was printed.
     """
     found = [name for name in names or () if name]
     if label:

@@ -21,14 +21,14 @@ Spaces: TypeAlias = Mapping[int, Sequence[Any]]  # by vid, such rows. Any: what 
 
 
 def add_space(session: Session, documents: Sequence[dict[str, object]]) -> None:
-    """Each document has ``real_bytes`` and ``exclusive_bytes``, which are ``None`` where they are unknown."""
+    """Adds ``real_bytes`` and ``exclusive_bytes`` to each document. They are ``None`` where they are unknown."""
     rows = (measured(session, WAIT_MS) or {}) if documents else {}
     for document in documents:
         document["real_bytes"], document["exclusive_bytes"] = rows.get(int(str(document["vid"]), 16), UNKNOWN)[2:4]
 
 
 def add_classes(session: Session, documents: Sequence[dict[str, object]]) -> None:
-    """The documents of volumes with a disk class have ``class``, if the sheep tells this client."""
+    """Adds ``class`` to the documents of volumes with a disk class, if the sheep answers this client's request."""
     with suppress(*REQUEST_ERRORS):
         class_of = placing.disk_classes(session.call)
         for document in documents:

@@ -111,7 +111,7 @@ def keep(session: Session, duration: Annotated[str | None, Argument(metavar="[ti
 
 
 def _matching(entries: Sequence[Trashed], which: str) -> list[Trashed]:
-    """:raises Quit: none has that id or name; said on stderr."""
+    """:raises Quit: no entry has that id or name; the error was printed."""
     found = [entry for entry in entries if entry.id == which.strip().lower()]
     found = found or [entry for entry in entries if entry.name == api_name(which)]
     if not found:

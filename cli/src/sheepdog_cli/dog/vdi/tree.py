@@ -1,4 +1,4 @@
-"""``dog vdi tree`` and ``dog vdi graph``: who was made from whom."""
+"""``dog vdi tree`` and ``dog vdi graph``: the ancestry of snapshots and clones."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def grow(headers: list[InodeHeader]) -> list[Branch]:
 def _draw(root: Branch, name: str, bold: bool) -> Iterator[str]:
     """The lines of a tree. A volume may have any number of snapshots, each made from the one before."""
     line = name + "---"
-    # What stands before a label; and what stands below that: lines that go on, and a number of blanks.
+    # Each entry has a branch, the text before its label, and the vertical bars and number of blanks below that text.
     todo = [(root, "", "", len(name) + 3)]
     while todo:
         branch, start, bars, blanks = todo.pop()
@@ -85,7 +85,7 @@ def _draw(root: Branch, name: str, bold: bool) -> Iterator[str]:
 
 
 def _write_json(roots: list[Branch]) -> None:
-    """One document on stdout, like ``print_json``, which cannot go as deep as a volume has snapshots."""
+    """Prints one JSON document without recursion, because a long chain of snapshots is too deep for ``print_json``."""
     out = sys.stdout.write
     if not roots:
         print_json([])
@@ -157,5 +157,5 @@ def _node(header: InodeHeader) -> str:
 
 
 def _quoted(text: str) -> str:
-    """The text as it must stand between the quotes of Graphviz."""
+    """The text, escaped for a quoted string of Graphviz."""
     return text.replace("\\", "\\\\").replace('"', '\\"')

@@ -1,7 +1,7 @@
-"""Imports that have begun and not ended, as the cluster knows them: while one runs, or after its dog was killed.
+"""The notes by which the cluster records unfinished imports: running ones, and those whose dog was killed.
 
-The note is there before the vdi is. Until it is gone nobody else opens the vdi, so what is in one that has a note came
-from that import.
+The note is written before the volume is created. No other client can open the volume until the note is removed, so all
+data in a volume with a note came from that import.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from sheepdog.model.settings import DETAILS, INCOMPLETE, Change
 from sheepdog_cli.dog.management import change_settings, settings
 from sheepdog_cli.dog.output import minute_text
 
-IMAGE_CHARACTERS_MAX = 200  # a setting has room for them, whatever they are
+IMAGE_CHARACTERS_MAX = 200  # this many fit into a setting, whichever characters they are
 
 
 class Note(NamedTuple):
-    """An import.
+    """The record of an import.
 
-    :param image: as people call it.
-    :param identity: another one if the image is not the same any more; empty where nobody can tell.
+    :param image: the image's name for messages.
+    :param identity: changes when the image changes; empty if a change cannot be detected.
     :param began: seconds since 1970.
     """
 
@@ -40,11 +40,11 @@ class Note(NamedTuple):
 
 
 class Incomplete(NamedTuple):
-    """What is known of a vdi that is being filled.
+    """The cluster's record of a volume that is being filled.
 
     :param version: of the setting, 0 if there is none.
-    :param why: for people, as it follows on the name.
-    :param note: ``None`` if it is no import that fills it.
+    :param why: the reason, worded to follow the volume's name in a message.
+    :param note: ``None`` unless an import is filling it.
     """
 
     version: int = 0
@@ -53,9 +53,9 @@ class Incomplete(NamedTuple):
 
 
 def known_of(call: Call, name: bytes) -> Incomplete:
-    """What is known of the vdi of that name, which may still have to be made.
+    """The record for the volume of that name, which need not exist yet.
 
-    :raises SheepdogError: the sheep cannot tell.
+    :raises SheepdogError: the request failed.
     """
     version, text = settings(call, INCOMPLETE).get(name, (0, ""))
     why, _, details = text.partition(DETAILS)
@@ -68,16 +68,16 @@ def known_of(call: Call, name: bytes) -> Incomplete:
 
 
 def put_note(call: Call, name: bytes, note: Note, version: int) -> None:
-    """The cluster knows it.
+    """Stores the note in the cluster.
 
-    :param version: of what it replaces.
-    :raises Changed: somebody else has changed it meanwhile.
+    :param version: of the setting that it replaces.
+    :raises Changed: another client has changed the setting meanwhile.
     """
     change_settings(call, [Change(INCOMPLETE, name, note.pack(), version)])
 
 
 def drop_note(call: Call, note: Note) -> None:
-    """The vdi is like any other, also if it was renamed meanwhile."""
+    """Removes the note, which makes the volume usable, even if it was renamed meanwhile."""
     text = note.pack()
     known = settings(call, INCOMPLETE).items()
     change_settings(call, [Change(INCOMPLETE, name, None) for name, (_, its) in known if its == text])

@@ -24,14 +24,14 @@ def walk(
     unread: dict[int, volume.ObjectReadError] | None = None,
     skipped: list[int] | None = None,
 ) -> Iterator[WalkedVdi]:
-    """Every vdi that is not deleted, by VDI id. One that cannot be read is said on stderr and left out.
+    """Every volume that is not deleted, by vid. An unreadable one is reported on stderr and left out.
 
-    :param name: others are not wanted, though some may come.
-    :param maps: the maps are read, too, or their objects counted.
-    :param entries: the entries of the maps are wanted, not only how many there are.
-    :param unread: takes those whose inode nobody has at present, instead of stderr.
-    :param skipped: takes the VDI ids of all that are left out.
-    :raises Quit: the list itself cannot be had; said on stderr.
+    :param name: only volumes of this name are needed, but others may be yielded too.
+    :param maps: also read the block maps, or count their objects.
+    :param entries: the entries of the maps are needed, not only their number.
+    :param unread: collects the volumes whose inode is currently unavailable, instead of reporting them.
+    :param skipped: collects the vids of all volumes that are left out.
+    :raises Quit: the list itself cannot be fetched; the error was printed.
     """
 
     def failed(vid: int | None, error: volume.ObjectReadError | ProtocolError) -> None:
