@@ -1,5 +1,5 @@
-"""Brings back what this sheep should hold and does not, and sets aside what it should not.
+"""Fetches the shards that belong to this node and are missing, and marks stale those that do not belong here.
 
-From outside: ``recovery.Recovery``; how a lost copy is found is in ``fetch.py``, how it comes here in ``missing.py``.
-May use ``objects`` and the rooms below it.
+Other packages use ``recovery.Recovery``. ``fetch.py`` finds a missing shard, and ``missing.py`` stores it. This package
+may import ``objects`` and the layers below it.
 """

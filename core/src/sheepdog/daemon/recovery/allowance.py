@@ -28,23 +28,23 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.node import NodeId
 
 RATE_MIN, RATE_FIRST, RATE_MAX = 16 << 20, 64 << 20, 1 << 30
-STEP_S = 0.2  # between two judgements, and between two rounds of questions
+STEP_S = 0.2  # between two adjustments, and between two polls of the members
 UP, DOWN = 1.25, 0.6
 SLOWER_MAX = 1.5  # times the usual latency
 NOISE_S = 0.0002
 SETTLED_S = 0.5  # after so long at the minimum, the recovering nodes have slowed down
 LEARN_S = 5.0  # the usual latency follows the measured one with about this delay
 RELEARN_S = 30.0
-IDLE_S = 1.0  # without a request of a guest, or without a question
-HEARD_S = 5.0  # for so long an answer counts
+IDLE_S = 1.0  # after this time without guest requests or polls, they count as stopped
+HEARD_S = 5.0  # how long an answer stays valid
 ASKED_AT_ONCE = 4  # besides the node with the lowest allowance
 
 Answered: TypeAlias = Callable[[], tuple[int, float]]
-"""How many requests of guests this node has answered, and the sum of their durations. They may start again."""
+"""Returns the count of guest requests that this node has answered, and their total duration. Both may be reset."""
 
 
 class Allowance:
-    """The side of a node with guests."""
+    """Computes the allowance of a node from the latency of its guests."""
 
     def __init__(self, clock: Clock, answered: Answered, clean: Callable[[], bool]) -> None:
         """:param clean: whether all members have finished recovery."""
@@ -58,7 +58,7 @@ class Allowance:
         self._guests_at = self._asked_at = -IDLE_S
 
     def answer(self) -> Fields:
-        """For a node that recovers. The rate is 0 without guests."""
+        """The reply to a recovering node's poll. The rate is 0 if this node has no active guests."""
         self._asked_at = now = self._clock.monotonic()
         return {"rate": self._rate if now - self._guests_at < IDLE_S else 0}
 
@@ -97,20 +97,20 @@ class Allowance:
 
 
 class Allowances:
-    """The side of a node that recovers."""
+    """Polls the allowances of the members, on a recovering node."""
 
     def __init__(self, state: SheepState, clock: Clock, ask: Ask | None, spawn: Spawn) -> None:
         self._state = state
         self._clock = clock
         self._ask = ask
         self._spawn = spawn
-        self._heard: dict[NodeId, tuple[int, float]] = {}  # the rate, and when
+        self._heard: dict[NodeId, tuple[int, float]] = {}  # the rate, and the time of the answer
         self._lowest = RATE_FIRST
         self._ask_at = 0.0
         self._turn = 0
 
     def lowest(self) -> int:
-        """Of the latest answers, and starts new questions if they are due. Older releases give no answer."""
+        """The lowest rate in the latest answers. Starts a new poll if one is due. Older releases do not answer."""
         now = self._clock.monotonic()
         if self._ask is not None and now >= self._ask_at:
             self._ask_at = float("inf")

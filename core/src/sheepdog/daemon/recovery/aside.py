@@ -1,16 +1,16 @@
-"""Sets aside what this sheep holds and should not: objects that belong elsewhere, or that missed changes.
+"""Marks stale the live shards that belong to other nodes, or that have missed changes.
 
-A live shard counts as valid for as long as it belonged here in every epoch. When epochs follow each other faster than
-the store can be gone through, a shard may have belonged here, then not, then again: it missed the changes of the
-epoch in between. So the rings that the store was not checked against yet are kept, and checked one after the other;
-until that is done the gate of ``Shards`` is closed for every shard that one of them excludes. How far the checks came
-is noted on disk, because a killed sheep must go on there. The same goes for a volume that has fewer copies for a while:
-what excludes a shard then is the ring together with that number.
+A live shard is valid only if it has belonged to this node in every epoch. When epochs follow each other faster than the
+node can scan its store, a shard may belong here, then elsewhere, and then here again, so that it has missed the changes
+of the epoch in between. The node therefore keeps the rings that it has not checked the store against, and checks them
+in order. Until then, ``Shards.gate`` refuses requests for every shard that one of these rings excludes. The node saves
+how far it has checked, so that it can resume after a crash. A temporary reduction of a volume's replica count is
+handled in the same way: the ring together with that count excludes the shard.
 
-One thing does not miss changes: the inode of a deleted volume, which says so for ever. It stays live also when this
-sheep comes back after a long time, so that deleted volumes cost nothing then. Should the cluster say that the volume
-lives, its number was given to another one, and the inode is set aside before anybody is served from it. The same holds
-if the vid has been given another redundancy, because its inode records that even after the deletion.
+A tombstone never changes, so it stays live even when the node returns after a long absence, and deleted volumes cost
+nothing then. If the cluster reports that the volume exists, its vid has been reused, and the node marks the tombstone
+stale before it serves it. The same holds if the vid has been given another redundancy, because its inode records that
+even after the deletion.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 
-# an epoch; its ring, None: to be read from the log; vid -> fewer copies of a volume than before
+# An epoch, its ring (None if that must be read from the epoch log), and the lowered replica counts by vid.
 _Unchecked: TypeAlias = tuple[int, Ring | None, dict[int, int]]
 
 InLanes: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], object]], Awaitable[None]]
-AT_ONCE = 256  # objects that are looked at without a break, and set aside together
+AT_ONCE = 256  # objects that are checked without yielding, and marked stale together
 
 
 class Aside:
-    """What of the store was checked against which epochs."""
+    """Checks the store against each epoch, and marks stale the shards that did not belong here."""
 
     def __init__(
         self,
@@ -62,9 +62,10 @@ class Aside:
         ring: RingOf,
         in_lanes: InLanes,
     ) -> None:
-        """
-        :param ring: the ring of an epoch, ``None`` when nobody knows it any more.
-        :param in_lanes: runs work as a change of these shards, after those that were made before.
+        """Keeps the collaborators.
+
+        :param ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
+        :param in_lanes: runs work in the queues of these shards, after the earlier changes.
         """
         self._state = state
         self._standing = standing
@@ -79,17 +80,17 @@ class Aside:
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""
         self._checking = anyio.Lock(fast_acquire=True)
-        self._causes = 0  # counts those for a check that are not new epochs
-        self._checked: tuple[int, Ring] | None = None  # that count when the last check began, and its newest ring
-        self._final: frozenset[ShardKey] = frozenset()  # inodes of deleted volumes that stayed when all else left
-        self._final_epoch = 0  # then
+        self._causes = 0  # counts the causes for a check other than new epochs
+        self._checked: tuple[int, Ring] | None = None  # that count at the start of the last check, and its newest ring
+        self._final: frozenset[ShardKey] = frozenset()  # tombstones that ``retire_all`` has left live
+        self._final_epoch = 0  # the epoch of that call
 
     def add(self, lowered: tuple[int, int] | None = None, *, lifted: bool = False) -> None:
-        """The present ring is to be checked, too.
+        """Queues the current ring for a check.
 
         :param lifted: the cause is a new epoch.
-        :param lowered: a volume, and how many copies it has now: fewer than before. A shard that has missed changes
-            since must not count when the number is raised again.
+        :param lowered: a vid and its new, lower replica count. A surplus replica misses changes from now on, and must
+            not count when the count is raised again.
         """
         state = self._state
         if not lifted:
@@ -103,11 +104,11 @@ class Aside:
             self._shards.gate = self._doubtful
 
     def missed(self, unchecked: Sequence[tuple[int, dict[int, int]]]) -> None:
-        """Epochs and lowered replica counts that were not acted upon before the process ended."""
+        """Queues the epochs and lowered replica counts that were unchecked when the previous process ended."""
         self._rings, self._checked = [(epoch, None, lowered) for epoch, lowered in unchecked], None
 
     def clear(self) -> None:
-        """There is nothing to be checked."""
+        """Drops all pending checks, and opens the gate."""
         self._rings, self._checked, self.handed = [], None, {}
         self._final = frozenset()
         self._shards.gate = None
@@ -127,9 +128,10 @@ class Aside:
         )
 
     async def check(self, lifted: bool) -> None:
-        """All rings are checked, unless another join or a format comes between.
+        """Checks the store against all queued rings. Ends early if the node rejoins or the cluster is formatted.
 
-        :param lifted: the newest of them began with a change of members, so what leaves was valid until the one before.
+        :param lifted: the newest ring began a new epoch, so the shards that it excludes were valid until the previous
+            one.
         """
         async with self._checking:
             await self._check(lifted)
@@ -138,7 +140,7 @@ class Aside:
         final = self._final
         if outdated := self._given_again():
             await self._in_lanes(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
-        if self._final is final:  # else we left and came again meanwhile
+        if self._final is final:  # otherwise this node has left and rejoined meanwhile
             self._final = frozenset()
         while self._rings:
             for at, (epoch, ring, lowered) in enumerate(self._rings):
@@ -146,13 +148,13 @@ class Aside:
                     known = await self._ring(epoch)
                     if at >= len(self._rings) or self._rings[at] != (epoch, None, lowered):
                         return
-                    # Of an epoch that nobody knows any more nothing can be said.
+                    # If no node knows the epoch any more, the current ring stands in for it.
                     self._rings[at] = (epoch, known if known is not None else self._state.ring, lowered)
             rings, causes = list(self._rings), self._causes
             sequence = [ring for _, ring, _ in rings if ring is not None]
             if not self._keeps_all(sequence):
                 await self.retire(self._last_valid(rings, same_epoch=len(rings) == 1 and not lifted))
-            # Before the gate opens: a restart would take what is written from then on for older than these rings.
+            # Save before the gate opens. Otherwise a restart would treat later writes as older than these rings.
             progress = self._standing.progress
             if self._rings[: len(rings)] == rings and (rings[-1][0] > progress.retired or progress.lowered):
                 progress.retired = max(progress.retired, rings[-1][0])
@@ -198,18 +200,18 @@ class Aside:
         return last_valid
 
     async def retire_unchecked(self, rings: Sequence[_Unchecked]) -> None:
-        """The live shards that did not belong here in one of these epochs are marked stale under the one before.
+        """Marks stale each live shard that one of these epochs excludes, with the epoch before that one.
 
-        :raises SheepdogError: not yet; to be tried again.
+        :raises SheepdogError: the work is not finished, and the caller must retry.
         """
         if rings:
             await self.retire(self._last_valid(rings, same_epoch=False))
             self.handed = {}
 
     async def retire_changed(self, changed: Bitmaps, epoch: int) -> None:
-        """The live shards of these objects are marked stale under ``epoch``.
+        """Marks the live shards of these objects stale under ``epoch``.
 
-        :raises SheepdogError: not yet; to be tried again.
+        :raises SheepdogError: the work is not finished, and the caller must retry.
         """
         state, store = self._state, self._shards.store
         # The volume may have had another redundancy when this node left, so the shard may have any index.
@@ -224,9 +226,9 @@ class Aside:
         await self._executor.run(store.sync_stale)
 
     async def retire_all(self, epoch: int) -> None:
-        """Every live shard is set aside under ``epoch``, but for inodes that say that their volume is deleted.
+        """Marks every live shard stale under ``epoch``, except tombstones.
 
-        :raises SheepdogError: not yet; to be tried again.
+        :raises SheepdogError: the work is not finished, and the caller must retry.
         """
         state, store = self._state, self._shards.store
 
@@ -234,7 +236,7 @@ class Aside:
             keys = (ShardKey(inode_oid(vid)) for vid in deleted)
             return frozenset(key for key in keys if sums_of_deleted(store, key) is not None)
 
-        # With recycling a number is given again, and nothing is final.
+        # If the cluster reuses vids, no tombstone is final.
         deleted = [] if state.flags & ClusterFlag.RECYCLE_VID else list(state.vdis.deleted)
         self._final, self._final_epoch = await self._executor.run(find), epoch
         await self.retire(lambda key: None if key in self._final else epoch)
@@ -248,21 +250,21 @@ class Aside:
         return vid in self._state.vdis.deleted and (known is None or (known.deleted and not known.revision))
 
     async def retire(self, last_valid: Callable[[ShardKey], int | None]) -> None:
-        """Every live shard for which ``last_valid`` names an epoch is set aside under it.
+        """Marks stale every live shard for which ``last_valid`` returns an epoch, under that epoch.
 
-        :raises SheepdogError: not yet; to be tried again.
+        :raises SheepdogError: the work is not finished, and the caller must retry.
         """
-        # What a worker is making at this moment belongs to an older epoch; setting aside waits behind it in its lane.
+        # A shard that a worker is creating now belongs to an older epoch. Its queue makes the marking wait for that.
         busy = self._shards.changing()
         store = self._shards.store
         keys = chain(busy, await self._executor.run(lambda: list(store.keys())))
         while some := list(islice(keys, AT_ONCE)):
             due = {key: epoch for key in some if (epoch := last_valid(key)) is not None}
             if due:
-                # As long as one is live it would be served, so an error ends the check before it is over.
+                # A shard is served while it is live, so an error must leave the check unfinished.
                 await self._in_lanes(list(due), partial(self._retire, due))
-            await checkpoint()  # others get their turn
-        await self._executor.run(store.sync_stale)  # the caller notes that this check is done
+            await checkpoint()  # lets other tasks run
+        await self._executor.run(store.sync_stale)  # before the caller records that this check is done
 
     def _retire(self, due: Mapping[ShardKey, int], keys: list[ShardKey]) -> None:
         if keys:
@@ -272,5 +274,5 @@ class Aside:
 
 
 def _lowered(rings: Sequence[_Unchecked]) -> list[list[int]]:
-    """As ``Progress.lowered``."""
+    """The lowered replica counts, in the form of ``Progress.lowered``."""
     return [[epoch, *one] for epoch, _, lowered in rings for one in lowered.items()]

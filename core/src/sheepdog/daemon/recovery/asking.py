@@ -1,4 +1,4 @@
-"""Asking one sheep for its version of a shard, which comes in pieces at the pace that clients allow (``pace``)."""
+"""Requests one node's version of a shard, in pieces and at the rate that ``pace`` allows."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from sheepdog.wire.without_zeros import unpack
 
 logger = logging.getLogger(__name__)
 
-COMPARED_BYTES_MIN = 1 << 20  # of a piece that we compare; less is not worth a change of thread to its source
-HELD_BYTES_FIRST = 64 << 10  # of the first answer without zeros: all that most inodes have
+COMPARED_BYTES_MIN = 1 << 20  # a smaller piece is verified by its source, which then needs no worker thread
+HELD_BYTES_FIRST = 64 << 10  # of the first reply without zeros; enough for most inodes
 
 Receive: TypeAlias = Callable[[bool], Incoming]
-"""``receive(reserved)`` starts the shard in the store."""
+"""``receive(reserved)`` begins to receive the shard into the store."""
 Base: TypeAlias = Callable[[], bytearray | None]
 """Reads a local content that probably has most blocks of the wanted one. It runs on a worker thread."""
 
@@ -58,22 +58,22 @@ class Answer:
     version: int
     lossy: int = 0
     removed: int = 0
-    corrupt: bool = False  # there is one, but not what was stored
+    corrupt: bool = False  # the node has the shard, but it fails its checksums
     vouched: bool = True
-    incoming: Incoming | None = None  # that has the content
+    incoming: Incoming | None = None  # holds the content if that was received into the store
     encoded: bool = False  # the content is the body that WITHOUT_ZEROS or BLOCK_HASHES has asked for
-    reserved: bool = False  # the shard has all its space, in a thin cluster
-    sums: array[int] | None = None  # of all of the content, where we have made them
+    reserved: bool = False  # the shard's space is preallocated, in a thin cluster
+    sums: array[int] | None = None  # the block checksums of the whole content, if this node has computed them
     suspect: bool = False  # no bytes were asked for, and the node knows of damage (``Shards.suspects``)
 
     @property
     def is_intact(self) -> bool:
-        """Whether the node has a live shard, and knows of nothing that is wrong with it."""
+        """Whether the node has a live shard, and knows of no damage to it."""
         return self.version == LIVE and not (self.corrupt or self.suspect)
 
 
 def require_checked(shards: Shards, key: ShardKey) -> None:
-    """For whoever reads a local shard past ``Shards``, whose gate keeps those that may have missed changes.
+    """Applies the gate of ``Shards`` for a caller that reads a local shard directly from the store.
 
     :raises TransportError: the shard has yet to be checked against an epoch (``aside``).
     """
@@ -82,7 +82,7 @@ def require_checked(shards: Shards, key: ShardKey) -> None:
 
 
 class Asker:
-    """Asks for a sheep that recovers."""
+    """Reads shards from single nodes, on behalf of a recovering node."""
 
     def __init__(
         self,
@@ -100,11 +100,11 @@ class Asker:
         self._reader = reader
         self._standing = standing
         self._pace = pace
-        self._spare: list[bytearray] = []  # for pieces: new memory is slower than what was used before
+        self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
         self._shards = shards
 
     def _lossy(self) -> int:
-        """Up to this epoch the local store may lack what it once had."""
+        """The last epoch from which the local store may have lost shards."""
         return self._standing.progress.lossy
 
     async def ask(
@@ -118,12 +118,12 @@ class Asker:
         receive: Receive | None = None,
         base: Base | None = None,
     ) -> Answer:
-        """What ``node`` has of a shard that is live, or was at ``older``.
+        """Fetches the version of a shard on ``node`` that is live, or was valid in epoch ``older`` or later.
 
-        :param receive: as for ``find``.
+        :param receive: as for ``Finder.find``.
         :param base: only the blocks that differ from it are fetched.
-        :raises TransportError: no answer, or not now.
-        :raises RequestError: OLD_NODE_VER, the epoch moved on.
+        :raises TransportError: the node does not answer, or cannot serve the shard now.
+        :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         if length is None:
             length = placement.object_bytes
@@ -144,7 +144,7 @@ class Asker:
     async def ask_hashes(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, size: int, *, as_stored: bool = False
     ) -> Answer:
-        """As ``ask``, for the list of the shard's blocks. The answer is ``encoded`` if ``node`` knows how."""
+        """As ``ask``, for the list of the shard's block hashes. The answer is ``encoded`` if ``node`` supports it."""
         how = BLOCK_HASHES | (AS_STORED if as_stored else 0)
         return await self._ask_piece(node, key, placement, older, 0, differences.list_bytes_max(size), how=how)
 
@@ -169,7 +169,7 @@ class Asker:
     async def ask_ranges(
         self, node: NodeId, key: ShardKey, placement: Placement, version: int, runs: Sequence[tuple[int, int]]
     ) -> Buffer | None:
-        """The ranges (begin, end) of that version, one after the other; ``None`` if it cannot be read any more."""
+        """The concatenated ranges (begin, end) of that version; ``None`` if it cannot be read any more."""
         epoch, pace, left = self._state.epoch, self._pace, deque(runs)
         data = bytearray()
         while left:
@@ -191,9 +191,9 @@ class Asker:
     async def _ask_differences(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, base: Base
     ) -> Answer | None:
-        """As ``ask``; ``None`` if the shard has to come as a whole.
+        """As ``ask``; ``None`` if the whole shard has to be fetched.
 
-        A block with the listed hash is as good as one that was read when the list was made.
+        A local block with the listed hash is as good as one that was read when the source made the list.
         """
         epoch, pace = self._state.epoch, self._pace
         try:
@@ -232,7 +232,7 @@ class Asker:
     async def _ask_whole(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int
     ) -> Answer | None:
-        """As ``ask``, in one answer; ``None`` when that is too much for one by the time that it has its turn."""
+        """As ``ask``, with one request; ``None`` if the shard exceeds the piece size, before or after the wait."""
         epoch, pace = self._state.epoch, self._pace
         if length > pace.piece_bytes(key.oid):
             return None
@@ -248,10 +248,10 @@ class Asker:
     async def _ask_held(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, receive: Receive | None
     ) -> Answer | None:
-        """As ``ask``, without zeros; ``None`` when ``node`` does not know how.
+        """As ``ask``, but the source leaves out zeros; ``None`` if ``node`` does not support that.
 
-        :raises TransportError: the object was lost meanwhile, besides what ``ask`` says.
-        :raises StoreError: it cannot be stored.
+        :raises TransportError: as for ``ask``, or the object was lost during the transfer.
+        :raises StoreError: the shard cannot be stored.
         """
         whole = memoryview(b"")
         incoming: Incoming | None = None
@@ -300,18 +300,18 @@ class Asker:
     async def _ask_pieces(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, receive: Receive | None
     ) -> Answer:
-        """As ``ask``, for a large object: several pieces are under way at a time, into one buffer or into the store.
+        """As ``ask``, for a large object. Several pieces are in flight at a time, into one buffer or the store.
 
-        :raises TransportError: the object was cut off or lost meanwhile, besides what ``ask`` says.
-        :raises StoreError: it cannot be stored.
+        :raises TransportError: as for ``ask``, or the object was truncated or lost during the transfer.
+        :raises StoreError: the shard cannot be stored.
         """
         whole = memoryview(bytearray(length if receive is None else 0))
         incoming = None if receive is None else receive(False)
         epoch = self._state.epoch
-        asked = 0  # up to here
+        asked = 0  # the offset up to which pieces have been requested
         answers: dict[int, Answer] = {}
         trouble: list[SheepdogError] = []
-        ended = False  # there is no more, or none at all
+        ended = False  # a reply was short, or the node does not have the shard
         under_way = 0
 
         writer = None if incoming is None else PieceWriter(incoming, self._executor, self._spare)
@@ -335,7 +335,7 @@ class Asker:
                 if writer is not None and content is not None and len(content):
                     writer.add(room[: len(content)], offset, self._pace.write_bytes(key.oid))
                 ended = ended or content is None or len(content) < size
-                ahead = self._pace.ahead(key.oid)  # somebody may have come to wait for it, or clients to work
+                ahead = self._pace.ahead(key.oid)  # changes when the object gets urgent, or clients get busy
                 if ended or trouble or under_way > ahead:
                     break
                 if under_way < ahead and asked < length:
@@ -365,7 +365,7 @@ class Asker:
     async def _ask_into(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, offset: int, view: memoryview
     ) -> Answer:
-        """One piece, which is in its place then."""
+        """Fetches one piece into ``view``."""
         answer = await self._ask_piece(node, key, placement, older, offset, len(view), into=view)
         content = answer.content
         if content is not None and not (isinstance(content, memoryview) and content.obj is view.obj):
@@ -376,18 +376,20 @@ class Asker:
         return self._spare.pop() if self._spare else new_buffer(PIECE_BYTES)
 
     def drop(self, incoming: Incoming | None) -> None:
-        """What was received is not wanted, if anything was."""
+        """Discards the received data, if there is any."""
         if incoming is not None:
             self._executor.submit(incoming.discard, _gone)
 
     def rest(self) -> None:
-        """Nothing more is to be fetched for now."""
+        """Frees the spare buffers, because no fetch is running."""
         self._spare = []
 
     def _still(self, epoch: int) -> None:
-        """Nobody left since: who did, and lives, lets requests of later epochs wait for an epoch that it never sees.
+        """Checks that the epoch still stands, so that no request goes to a node that has left.
 
-        :raises RequestError: OLD_NODE_VER, the epoch moved on.
+        Such a node may still run, and would make the request wait for an epoch that it never reaches.
+
+        :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         if self._state.epoch != epoch:
             raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
@@ -445,7 +447,7 @@ class Asker:
         summary = _told(response)[-1] if compares else 0
         sums = sums_of(memoryview(response.body)) if summary else None
         if sums is not None and summary_of(sums) != summary:
-            # It was written to meanwhile, is corrupt there, or was spoilt on its way: the source finds out which.
+            # The cause is a concurrent write, a corrupt source or damage in transit. Now the source verifies the piece.
             logger.info("oid=%016x from node=%s does not match its checksums, retrying", key.oid, node.text)
             response, sums = await ask(flags=Flag.RECOVERY), None
         version, lossy, removed, doubted, busy, reserved, as_asked = _told(response)
@@ -468,11 +470,11 @@ class Asker:
     # ---- requests to one node
 
     async def digest(self, node: NodeId, oid: int) -> HashResponse | None:
-        """The digest of the live copy at ``node``; ``None`` when it has none, or does not say.
+        """The digest of the live replica on ``node``; ``None`` if it has none, or does not answer.
 
-        Of an object that may be mostly zeros it is one without these, unless ``node`` knows no such digest.
+        For an object that may be mostly zeros, the digest leaves the zeros out if ``node`` supports that.
         """
-        # An epoch of 0 matches no set-aside version.
+        # An epoch of 0 matches no stale version.
         flags = WITHOUT_ZEROS if self._state.sparse(oid) else 0
         response = await self.send(
             node,
@@ -481,13 +483,13 @@ class Asker:
         return None if response.result else HashResponse.unpack(response.variant)
 
     async def request(self, node: NodeId, message: Message, into: memoryview | None = None) -> Response:
-        """The answer to one object request under the present epoch; NETWORK_ERROR when there is none."""
+        """Sends an object request in the current epoch. The result is NETWORK_ERROR if no reply comes."""
         return await self._peers.answer_to(
             lambda done: self._peers.link(node).request(message, self._state.epoch, done, into=into)
         )
 
     async def send(self, node: NodeId, request: Request) -> Response:
-        """The answer to any other request; NETWORK_ERROR when there is none."""
+        """Sends any other request. The result is NETWORK_ERROR if no reply comes."""
         return await self._peers.answer_to(lambda done: self._peers.link(node).send(request, done))
 
 
@@ -509,9 +511,9 @@ def _told(response: Response) -> tuple[int, ...]:
 def _joined(
     node: NodeId, key: ShardKey, answers: dict[int, Answer], trouble: Sequence[SheepdogError]
 ) -> tuple[Answer, int]:
-    """The answer to a question that was asked in pieces, and how many bytes the pieces have.
+    """Combines the answers for the pieces of one shard, and returns the result with their total size.
 
-    :raises SheepdogError: the trouble that there was, or what was answered does not fit together.
+    :raises SheepdogError: the first error in ``trouble``, or the pieces do not fit together.
     """
     first = answers.pop(0, None)
     if first is None:

@@ -44,13 +44,13 @@ from sheepdog.wire.without_zeros import Held, pack, unpack
 
 logger = logging.getLogger(__name__)
 
-SHARDS_MAX = 256  # of one question
+SHARDS_MAX = 256  # in one request
 REPLACED_BYTES_MAX = 16 << 10  # of a larger replica, the blocks that differ from a stale version are cheaper
-ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it has to be fetched by itself
+ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it needs a fetch of its own
 
 
 class Batches:
-    """Both the asking and the answering side, on a node that has a store."""
+    """Sends and answers batch requests, on a node that has a store."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class Batches:
         return revived
 
     async def fetch(self, keys: Iterable[ShardKey], halted: Callable[[], bool]) -> list[ShardKey]:
-        """Stores those of the missing shards that a batch can bring, and returns them."""
+        """Fetches and stores those of the missing shards that fit into batches, and returns them."""
         generation, stored = self._standing.generation, list[ShardKey]()
         placements = ((key, self._placer.placement(key.oid)) for key in keys)
         sources = {key: one.others for key, one in placements if one.identical and one.local and one.others}
@@ -132,7 +132,7 @@ class Batches:
         return stored
 
     async def _replicas(self, node: NodeId, keys: Sequence[ShardKey]) -> list[Any]:  # Any: see ``_read``
-        """Answers for the first ones of the keys. A replica that equals the stale version here is not sent."""
+        """The node's answers for a prefix of ``keys``. It does not send a replica that equals our stale version."""
         store = self._shards.store
         own = await self._executor.run(
             lambda: [_read(store, key, epoch) if (epoch := self._index.newest(key)) else ABSENT for key in keys]
@@ -158,7 +158,7 @@ class Batches:
         return await self._ask(node, {"do": name, "epoch": self._state.epoch, "keys": list(map(list, keys)), **more})
 
     async def _store(self, found: dict[ShardKey, Any], generation: int) -> list[ShardKey]:  # Any: see ``_read``
-        """Stores the replicas with one flush, as a change of each. One that has appeared meanwhile stays."""
+        """Stores the replicas with one flush, in the queue of each. A replica that has appeared meanwhile stays."""
         store, durable = self._shards.store, self._shards.durable
         sizes = {key: self._placer.placement(key.oid).object_bytes for key in found if isinstance(found[key], list)}
 
@@ -198,7 +198,7 @@ class Batches:
                     end(0, None)
 
     async def relative(self, node: NodeId, key: ShardKey, field: int) -> Relative | None:
-        """What ``node`` could make that shard of; ``None`` if it does not say."""
+        """The base from which ``node`` could build that shard; ``None`` if it does not answer."""
         with suppress(SheepdogError):
             if self.usable:
                 answer = await self._question(node, "relative", [key], field=field)
@@ -206,7 +206,7 @@ class Batches:
         return None
 
     async def complete(self, keys: Sequence[ShardKey]) -> set[int]:
-        """Those of the objects that all their nodes have an intact live shard of, and that are enough to be read."""
+        """The objects that have enough nodes to be read, and an intact live shard on each of them."""
         by_node: dict[NodeId, list[ShardKey]] = {}
         lacking: dict[int, int] = {}
         for oid in dict.fromkeys(key.oid for key in keys):
@@ -269,7 +269,7 @@ class Batches:
 
 
 def _read_some(store: LocalStore, keys: Sequence[ShardKey], changing: Set[ShardKey], question: Fields) -> list[object]:
-    """The first ones of the replicas, until the answer has the size that the question asks for."""
+    """Reads the replicas in order, until the answer has the requested size."""
     found, room = list[object](), min(messages.integer(question, "bytes"), PIECE_BYTES)
     likely = keys[: room // BLOCK_BYTES + 1]
     resting = store.checksums.read_many(likely, SIZE_BYTES_MIN) if store.checksums else iter(())
@@ -313,7 +313,7 @@ def _digest(content: bytes) -> bytes:
 
 
 def _read(store: LocalStore, key: ShardKey, epoch: int | None) -> int | list[Any]:  # Any: bytes, then bool
-    """That version without its zeros, and whether checksums vouch for it; or ``ABSENT`` or ``ALONE``."""
+    """That version without its zeros, and whether checksums have verified it; or ``ABSENT`` or ``ALONE``."""
     try:
         stored = sum(length for _, length in store.engine.extents(key, epoch=epoch))
         if stored > SIZE_BYTES_MIN or store.reserved(key, epoch=epoch):

@@ -5,11 +5,11 @@ must name every object in which a replica that was current at the end of an epoc
 
 * Each change of a live shard counts for the epoch in which it begins (``Shards.changed``). So does a shard that arrives
   by recovery or resync, because it may have a write that was never acknowledged.
-* The objects with recent or unfinished writes also count for the next epoch. A node that has left may lack
-  such a write.
+* The objects with recent or unfinished writes also count for the next epoch. A node that has left may lack such a
+  write.
 
-The record is in memory only. It begins anew when the node ceases to be a storage member, and forgets its oldest epochs
-when it grows too large. A node that it does not reach back to compares everything.
+The record is in memory only. It starts again when the node ceases to be a storage member, and drops its oldest epochs
+when it grows too large. A node whose absence began before the record does compares all its shards.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ChangeRecord:
             self._collect()
 
     def copies_lowered(self) -> None:
-        """A volume has fewer replicas now. The surplus ones miss changes within the epoch, so it is no ``since``."""
+        """Makes the current epoch unusable as ``since``, because surplus replicas miss changes within it."""
         if (present := self._epochs.get(self._state.epoch)) is not None:
             present.lowered = True
 

@@ -17,11 +17,11 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.model.capacity import headroom
 from sheepdog.model.ids import always_replicated, vid_of
 
-LOOK_S = 1.0  # for so long a look at the disks holds
+LOOK_S = 1.0  # how long a measurement of the disks stays valid
 
 
 class Crowding:
-    """The room that the disks of one node have for recovery."""
+    """Tracks how much space the disks of one node have left for recovery."""
 
     def __init__(
         self,
@@ -41,12 +41,12 @@ class Crowding:
         self._executor = executor
         self._clock = clock
         self._failure = True  # a node or disk has been missing since the last clean epoch
-        self._room: dict[str, int] = {}  # by path, at the last look
-        self._taken = 0  # since then
+        self._room: dict[str, int] = {}  # free bytes for recovery by path, at the last measurement
+        self._taken = 0  # bytes that recovery has claimed since then
         self._until = 0.0
 
     async def begin(self, ring_of: RingOf) -> None:
-        """A recovery has listed its work."""
+        """Finds out whether a failure has caused this recovery. Called when it has listed its work."""
         progress, state = self._standing.progress, self._state
         members = {node.id for node in state.ring.nodes}
         self._failure, self._until = not progress.gathered or progress.lossy >= progress.gathered, 0.0

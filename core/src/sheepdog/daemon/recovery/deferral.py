@@ -25,11 +25,11 @@ from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring, weighted_ring
 
-AT_ONCE = 64  # objects that are placed without a break
+AT_ONCE = 64  # objects that are placed without yielding
 
 
 class Deferral:
-    """The absent nodes, as one sheep knows them."""
+    """Tracks the absent nodes, as this node knows them."""
 
     def __init__(self, state: SheepState, placer: Placer, clock: Clock, grace_s: float) -> None:
         self._state = state
@@ -65,7 +65,7 @@ class Deferral:
                 self._left[node] = replace(self._left[node], until_s=0.0)
 
     def clear(self) -> None:
-        """The epoch is clean, so no data depends on an absent node."""
+        """Forgets the absent nodes. Called when the epoch is clean, so that no data depends on them."""
         self._left = {}
 
     def awaited(self) -> list[Awaited]:

@@ -28,7 +28,7 @@ _BLOCK = Struct("<I20s")
 
 
 class Plan(NamedTuple):
-    """What turns one replica into the other. Runs are (begin, end) in bytes."""
+    """The changes that turn one replica into the other. Runs are (begin, end) in bytes."""
 
     runs: list[tuple[int, int]]
     """Where they differ, and the wanted content is not zero."""
@@ -45,7 +45,7 @@ def list_bytes_max(size_bytes: int) -> int:
 
 
 def content_of(store: LocalStore, key: ShardKey, epoch: int | None = None) -> bytearray:
-    """All bytes of the live shard, or of a stale version, as they are stored, even if corrupt. Blocks."""
+    """All bytes of the live shard or of a stale version, as they are stored, even if corrupt. Reads the disk."""
     content = bytearray(size_of(store, key, epoch))
     for offset, data in held(store.engine, key, epoch=epoch):
         content[offset : offset + len(data)] = data
@@ -59,7 +59,7 @@ def _hashes(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int, byt
 
 
 def list_blocks(store: ObjectStore, key: ShardKey, epoch: int | None) -> bytes:
-    """The size of the shard, and the number and hash of each block that is not zero. Blocks."""
+    """The size of the shard, and the number and hash of each block that is not zero. Reads the disk."""
     blocks = (_BLOCK.pack(*block) for block in _hashes(held(store, key, epoch=epoch)))
     return b"".join((_SIZE.pack(size_of(store, key, epoch)), *blocks))
 

@@ -1,13 +1,13 @@
-"""Looks for copies where the history of the cluster would not have them.
+"""Searches for shards on nodes that the epoch log does not name for them.
 
-The search from epoch to epoch asks those who held an object. It comes to nothing where a sheep has another address
-now, or somebody moved disks or files: then the holders of that time are absent, or never heard of the object, while a
-copy of it lies in the stale area of some member. It is marked with the last epoch in which it was valid, which decides:
+The search through the epochs asks only an object's former replica nodes. It fails if a node has a new address, or the
+operator has moved disks or files: those nodes are then absent or do not know the object, while some member has a stale
+version. The last epoch in which that version was valid decides whether it may be used:
 
-* The holders of an epoch are absent, and may have changed the object then. A copy that was valid in that epoch or later
-  has these changes. An older one has not, and is taken only by a sheep that was started for it (``-W``).
-* Nobody can have changed the object, but a volume names it. Then the newest copy is right, whatever its epoch. Of
-  other objects nobody can tell that they were not removed.
+* If the replica nodes of an epoch are absent, they may have changed the object then. A version that was valid in that
+  epoch or later has these changes. An older one lacks them, and only a node started with ``-W`` accepts it.
+* If no node can have changed the object and a volume references it, the newest version is right, whatever its epoch. An
+  object that no volume references may have been removed, and is not recovered.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sheepdog.daemon.recovery.wanted import Wanted
 async def search_elsewhere(
     oid: int, placement: Placement, need: int, found: Found, finder: Finder, standing: Standing, wanted: Wanted
 ) -> Found:
-    """The ``need`` shards that the search from epoch to epoch did not find, or what that came to (``found``).
+    """Searches all members for the ``need`` shards that ``found`` lacks. Returns ``found`` if it finds none.
 
     :raises SheepdogError: as ``Finder.find_anywhere``.
     """
@@ -34,7 +34,7 @@ async def search_elsewhere(
             return found
     if placement.identical:
         anywhere = await finder.find_anywhere(oid, REPLICA, placement, since=since)
-        return anywhere if anywhere.parts else found  # else what is in doubt stays so
+        return anywhere if anywhere.parts else found  # keeps the doubt of the first search
     for index in range(placement.scheme.shards):
         if index not in found.parts and len(found.parts) < need:
             strip = await finder.find_anywhere(oid, index, placement, since=since)

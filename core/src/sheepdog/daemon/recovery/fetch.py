@@ -1,21 +1,21 @@
-"""Finding the newest version of one object among live and set-aside copies of several epochs.
+"""Finds the newest version of one object among the live and stale shards of several epochs.
 
-A change that was acknowledged in epoch e is on every holder of that epoch. So the search walks from the present epoch
-back, asking the holders of each. A holder of epoch e answers with its live copy, or with a set-aside one whose epoch
-is e or later; the first answer is the newest version there is. Going on to an older epoch is right only if nothing
-was changed in this one, and that is proved by a holder that is present and has no copy of it. When all holders of an
-epoch are absent they may have newer data than anything that can be found, so the search ends in doubt: what is older
-must not be served, and must not be cleaned up, until one of them is back. If the operator has removed
-them all, their writes are given up and the search goes on, unless it would mix shards from before and after them.
+A change that was acknowledged in epoch e is on every replica node of that epoch. So the search walks back from the
+current epoch, and asks the replica nodes of each. A node of epoch e answers with its live shard, or with a stale one
+whose epoch is e or later, and the first answer is the newest version. The search may continue in an older epoch only if
+the object was not changed in this one, which a node proves by being present and having no shard. If all replica nodes
+of an epoch are absent, they may have newer data than any that can be found, so the result is *doubtful*: older versions
+must be neither served nor deleted until one of these nodes returns. If the operator has removed them all, their writes
+are given up and the search continues, unless it would mix shards from before and after them.
 
-When all members of an epoch have recovered, each has handed over whatever it held before. So the search skips an older
-epoch if one of the object's holders in it was a member of such an epoch later, even if that node is absent now: a
-version from then has been passed on, or belongs to an object that was removed since.
+In a clean epoch, each member has handed over all that it held before. So the search skips an older epoch if one of the
+object's replica nodes in it was a member of a later clean epoch, even if that node is absent now. A version from that
+time has been passed on, or belongs to an object that was removed since.
 
-For erasure-coded objects the same walk collects strips until they suffice (``need``): strips of epochs in which
-nothing was changed fit together. But a holder that died during a change may lack it, while the others have decided
-without it that it stays (``objects.striped_undo``). So strips of holders that were away since are taken only if the
-others do not suffice, and of those first that stayed longest.
+For an erasure-coded object, the same walk collects shards until it has enough (``need``), because shards from epochs
+without a change fit together. But a node that died during a change may lack it, while the others have decided to keep
+it (``objects.striped_undo``). So the search uses shards of nodes that have been absent since only if the others are not
+enough, and then prefers the nodes that stayed longest.
 """
 
 from __future__ import annotations
@@ -47,28 +47,27 @@ logger = logging.getLogger(__name__)
 
 RINGS_MAX = 4096
 
-RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]  # of an epoch; None when nobody knows it
+RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]  # of an epoch; None if no node knows it
 Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
 @dataclass(slots=True)
 class Found:
-    """What a search came to.
+    """The result of a search.
 
-    :param parts: strip index (``REPLICA`` for a whole copy) -> content.
-    :param sources: strip index -> the node that has given the part, and the epoch of its version.
-    :param version: epoch of the oldest version among the parts, ``LIVE`` when all are live at present holders.
-    :param doubtful: holders that may have the object are absent; or they do not answer now (``trouble``); or what they
-        have is corrupt.
-    :param corrupt: some of it is.
-    :param removed: it was removed after any version that there may be.
-    :param since: the epoch that the doubt is about: what was valid then, or later, is the newest there is.
-    :param own: the one part is our own, and was set aside in this epoch.
-    :param vouched: where the parts come from, checksums say that they are what was stored.
-    :param incoming: what was received into the store already, instead of the content of the one part.
-    :param sums: of the blocks of a whole copy, if they were made on its way.
-    :param reserved: a part had all its space, in a thin cluster.
-    :param passed_over: a holder that was away was not asked.
+    :param parts: the content by shard index (``REPLICA`` for a replica).
+    :param sources: by shard index, the node that has sent the part, and the epoch of its version.
+    :param version: the epoch of the oldest version among the parts, or ``LIVE`` if all are live.
+    :param doubtful: nodes that may have the object are absent or do not answer, or their shards are corrupt.
+    :param corrupt: a shard was corrupt.
+    :param removed: the object was removed after any version that may exist.
+    :param since: the epoch that is in doubt. A version that was valid then or later is the newest one.
+    :param own: the only part is this node's stale version of this epoch.
+    :param vouched: the sources have verified the parts with their checksums.
+    :param incoming: takes the place of the only part's content, if that was received into the store.
+    :param sums: the block checksums of a replica, if they were computed during the transfer.
+    :param reserved: a part had its space preallocated, in a thin cluster.
+    :param passed_over: the search has skipped a node because it had been absent.
     """
 
     parts: dict[int, Buffer] = field(default_factory=dict)
@@ -86,7 +85,7 @@ class Found:
     sources: dict[int, tuple[NodeId, int]] = field(default_factory=dict)
 
     def add(self, index: int, node: NodeId, answer: Answer) -> None:
-        """The answer of ``node`` has a part."""
+        """Adds the content of ``node``'s answer as a part."""
         assert answer.content is not None, "an answer without content is no part"
         self.parts[index], self.sources[index] = answer.content, (node, answer.version)
         self.incoming, self.sums = answer.incoming, answer.sums if index == REPLICA else None
@@ -96,7 +95,7 @@ class Found:
 
 
 class Finder(Asker):
-    """Searches for a sheep that recovers."""
+    """Searches for the newest shards of objects, on behalf of a recovering node."""
 
     def __init__(
         self,
@@ -114,11 +113,11 @@ class Finder(Asker):
         self._rings: dict[int, Ring | None] = {}
 
     def forget_rings(self) -> None:
-        """The log of epochs is that of another cluster now, or more of it can be known."""
+        """Clears the cache of rings, because the epoch log belongs to another cluster now, or has more epochs."""
         self._rings = {}
 
     async def ring(self, epoch: int) -> Ring | None:
-        """The ring of an epoch; remembered."""
+        """The ring of an epoch, which is cached; ``None`` if it is unknown."""
         if epoch == self._state.epoch:
             return self._state.ring
         if epoch not in self._rings:
@@ -143,16 +142,17 @@ class Finder(Asker):
         base: Base | None = None,
         ask: Ask | None = None,
     ) -> Found:
-        """The newest ``need`` shards of the object (1 whole copy, or so many strips).
+        """Finds the newest ``need`` shards of the object: one replica, or that many erasure-coded shards.
 
-        :param gathered: the last epoch to which every member had recovered.
-        :param skip_own: our live shard is known to be missing.
-        :param live_only: only what the present holders have.
-        :param receive: how a large copy gets into the store while it is received. The caller finishes or drops it.
+        ``gathered`` is the last clean epoch.
+
+        :param skip_own: the local live shard is known to be missing.
+        :param live_only: searches only the current epoch.
+        :param receive: stores a large replica while it is received. The caller finishes or drops ``Found.incoming``.
         :param base: as for ``Asker.ask``.
-        :param ask: gets something else than the content of a shard, which then stands for it.
-        :raises TransportError: a holder that matters does not answer now.
-        :raises RequestError: OLD_NODE_VER, the epoch moved on.
+        :param ask: fetches something that stands for a shard's content, such as its fingerprints.
+        :raises TransportError: a node whose answer is needed does not answer now.
+        :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         ask = ask or partial(self.ask, receive=receive, base=base)
         walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, ask)
@@ -175,14 +175,14 @@ class Finder(Asker):
         *,
         returned: bool,
     ) -> Found:
-        """As ``find``. Without ``returned``, holders that were away since count as absent."""
+        """As ``find``. Without ``returned``, nodes that have left and returned since an epoch count as absent."""
         state = self._state
         epoch = state.epoch
-        away: dict[NodeId, int] = {}  # of strips: the first epoch without that member, after the one that is looked at
+        away: dict[NodeId, int] = {}  # erasure coding only: the first epoch after ``older`` without that member
         replica = placement.scheme.identical
         present = {node.id for node in state.ring.with_disks}
         found = Found()
-        newest: dict[tuple[NodeId, int], Answer] = {}  # of those that had nothing for a younger epoch
+        newest: dict[tuple[NodeId, int], Answer] = {}  # the answers of nodes that had nothing for a later epoch
         trouble: TransportError | None = None
         fellows: set[NodeId] | None = None
         removed = 0
@@ -251,13 +251,14 @@ class Finder(Asker):
     async def find_anywhere(self, oid: int, index: int, placement: Placement, *, since: int) -> Found:
         """The newest version of a shard that any member has, whether or not it ever belonged there.
 
-        :param since: only one that was valid in this epoch or later; 0: any, whatever newer ones may have been lost.
-        :raises TransportError: one does not answer now, and may have the newest or the only one.
-        :raises RequestError: OLD_NODE_VER, the epoch moved on.
+        :param since: the version must have been valid in this epoch or later. With 0 any version counts, even if newer
+            ones may have been lost.
+        :raises TransportError: a member does not answer now, and may have the newest or the only version.
+        :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         key = ShardKey(oid, index)
         newest = 0
-        sources: list[NodeId] = []  # that have this version
+        sources: list[NodeId] = []  # the nodes that have the newest version
         epoch = self._state.epoch
         for node in self._state.ring.with_disks:
             self._still(epoch)
@@ -292,10 +293,10 @@ class Finder(Asker):
         return max(known.coded_since, 1) if known is not None else 1
 
     async def _moved_here(self, node: NodeId, version: int, since: int) -> bool:
-        """What ``node`` set aside was valid in epoch ``since``, though it does not count among the holders of then.
+        """Whether the stale version on ``node`` is from epoch ``since`` or later, when it was no member.
 
-        So it is when the sheep had another address. One that was a member under the present one was asked in its turn,
-        and what it has besides did not belong to it any more.
+        That happens if the node had another address. If it was a member under its current address, the search through
+        the epochs has already asked it, and any other version that it has did not belong to it any more.
         """
         if not since <= version < LIVE:
             return False
@@ -304,5 +305,5 @@ class Finder(Asker):
 
 
 def indexes(placement: Placement) -> Sequence[int]:
-    """The shard indexes that an object has at its present holders, in their order."""
+    """The shard indexes of an object on its current replica nodes, in their order."""
     return (REPLICA,) * len(placement.holders) if placement.scheme.identical else range(len(placement.holders))

@@ -26,17 +26,17 @@ AVAILABLE: Final = _remainders is not None
 
 
 def length_for(size_bytes: int) -> int:
-    """Of the fingerprints of so many bytes."""
+    """The length of the fingerprints of that many bytes."""
     return size_bytes // BLOCK_BYTES * FINGERPRINT_BYTES
 
 
 def within(fingerprints: Buffer, begin: int, end: int) -> Buffer:
-    """Those of a range of the shard, in bytes."""
+    """The fingerprints of a byte range of the shard."""
     return fingerprints[length_for(begin) : length_for(end)]
 
 
 class Fingerprinter(NamedTuple):
-    """For the shards of one object.
+    """Computes the fingerprints of one object's shards.
 
     :param ctime: of the cluster.
     :param field: as ``RedundancyScheme.field_polynomial``.
@@ -53,7 +53,7 @@ class Fingerprinter(NamedTuple):
         return _remainders(blocks, hashlib.blake2b(seed, digest_size=FINGERPRINT_BYTES).digest(), self.field & 0xFF)
 
     def of_shard(self, store: ObjectStore, key: ShardKey, epoch: int | None) -> bytes:
-        """Of the whole blocks of the live shard, or of a stale version. Reads the disk."""
+        """The fingerprints of the whole blocks of the live shard, or of a stale version. Reads the disk."""
         found = bytearray(length_for(size_of(store, key, epoch)))
         for offset, data in held(store, key, epoch=epoch):
             found[length_for(offset) : length_for(offset + len(data))] = self.of(data)

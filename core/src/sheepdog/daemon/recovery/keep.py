@@ -1,4 +1,4 @@
-"""How what was found gets into the store: in the lane of its shard, and never over one that appeared meanwhile."""
+"""Stores recovered shards. Each is written in its shard's queue, and replaces no shard that has appeared meanwhile."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from sheepdog.errors import RequestError, StoreDeviceError
 
 
 class PieceWriter:
-    """Writes the pieces of one shard as they come: a worker thread takes along all that are there."""
+    """Writes the pieces of one shard as they arrive. One job of a worker thread writes all that are ready."""
 
     def __init__(self, incoming: Incoming, executor: Executor, spare: list[bytearray]) -> None:
-        """:param spare: where the buffers go that have been written."""
+        """:param spare: receives the buffers that have been written."""
         self._incoming = incoming
         self._executor = executor
         self._spare = spare
@@ -36,9 +36,9 @@ class PieceWriter:
         self._ended = anyio.Event()
 
     def add(self, piece: memoryview, offset: int, at_least: int) -> None:
-        """The piece is to be written, and belongs to the writer with its whole buffer.
+        """Queues the piece. The writer takes over its whole buffer.
 
-        :param at_least: so many bytes are worth a change of thread.
+        :param at_least: the number of queued bytes that justifies a job for a worker thread.
         """
         self._ready.append((piece, offset))
         self._ready_bytes += len(piece)
@@ -46,9 +46,9 @@ class PieceWriter:
             self._start()
 
     async def all_written(self) -> None:
-        """Every piece is in its place.
+        """Waits until every piece is written.
 
-        :raises SheepdogError: one could not be written.
+        :raises SheepdogError: a piece could not be written.
         """
         if self._ready:
             self._start()
@@ -81,7 +81,7 @@ class PieceWriter:
 
 
 class Keeper:
-    """Of one sheep."""
+    """Makes the changes of recovery in the local store."""
 
     def __init__(self, state: SheepState, shards: Shards | None, batcher: Batcher) -> None:
         self._state = state
@@ -91,8 +91,11 @@ class Keeper:
     async def store(
         self, key: ShardKey, content: Buffer, size: int, *, sparse: bool, replace: bool = False, vouched: bool = True
     ) -> int:
-        """The shard is stored; unless one appeared meanwhile, or with ``replace`` in any case. Where checksums do not
-        vouch for the content, the copy must not look better than its source."""
+        """Stores the shard, unless one has appeared meanwhile and ``replace`` is false.
+
+        Content that is not ``vouched`` is marked unverified, so that the new shard does not look better than its
+        source.
+        """
         shards, size = self.shards, max(size, len(content))
         store, durable = shards.store, shards.durable
 
@@ -114,9 +117,9 @@ class Keeper:
         sums: array[int] | None = None,
         replace: bool = False,
     ) -> int:
-        """As ``store``, past any journal, for what was received into the store already, or is all in ``content``.
+        """As ``store``, but bypasses the journal. The data is in ``incoming`` already, or all in ``content``.
 
-        :param sums: of ``content``, if they are at hand.
+        :param sums: the block checksums of ``content``, if the caller has them.
         """
         shards = self.shards
         store, durable = shards.store, shards.durable
@@ -141,7 +144,7 @@ class Keeper:
         return await self.in_lane(key, work)
 
     def patch(self, key: ShardKey, base: int, patch: Buffer, done: Done, *, size: int) -> None:
-        """The live shard, of ``size`` bytes, is that base with the patch (``patch_bases``)."""
+        """Creates the live shard of ``size`` bytes from that base and the patch (``patch_bases``)."""
         content = partial(patched, self.shards.store, key, base, patch, size=size, ctime=self._state.ctime)
         self.shards.create_from(key, content, self._state.sparse(key.oid), done)
 
@@ -160,21 +163,21 @@ class Keeper:
 
         return await self.in_lane(key, work)
 
-    async def in_lane(self, key: ShardKey, work: Callable[[], Any]) -> int:  # Any: not looked at
-        """The result of ``work()`` as a change of the shard."""
+    async def in_lane(self, key: ShardKey, work: Callable[[], Any]) -> int:  # Any: the value is ignored
+        """Runs ``work()`` in the shard's queue, and returns the result code."""
         shards = self.shards
         return await result_of(self._batcher, lambda done: shards.run(key, work, done))
 
     async def in_lanes(self, keys: list[ShardKey], work: Callable[[list[ShardKey]], object]) -> None:
         """As ``Shards.run_each``.
 
-        :raises RequestError: it failed for one, and may not have run for others.
+        :raises RequestError: the work has failed for one shard, and may not have run for others.
         """
         if result := await result_of(self._batcher, partial(self.shards.run_each, keys, work)):
             raise RequestError(f"the batch of oid={keys[0].oid:016x} cannot be changed", result=result)
 
     async def disk_failed(self, error: StoreDeviceError) -> None:
-        """The disk is taken out. Without any other the sheep is ending, and this waits for that."""
+        """Removes the disk from the store. If it was the last one, the node stops, and this call never returns."""
         shards = self.shards
         with self._batcher:
             left = shards.disk_failed(error)

@@ -54,10 +54,10 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 LIST_BYTES_FIRST = 1 << 20
-LIST_BYTES_MAX = 64 << 20  # of one answer; a longer list comes in several
+LIST_BYTES_MAX = 64 << 20  # of one reply; a longer list comes in pages
 LIST_RETRY_S = 0.05
-AT_ONCE = 256  # objects that are placed without a break
-ASK_ALL_MAX = 16  # sheep: that costs little, and finds what went missing unnoticed
+AT_ONCE = 256  # objects that are placed without yielding
+ASK_ALL_MAX = 16  # up to this many nodes, asking all is cheap, and finds shards that were lost unnoticed
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class Listed:
     groups: Bitmaps = field(default_factory=dict)
     each: list[Bitmaps] = field(default_factory=list)  # ``groups`` of each member
     live: Bitmaps = field(default_factory=dict)  # of this node only
-    lacking: set[NodeId] = field(default_factory=set)  # who may not have all that belongs there
+    lacking: set[NodeId] = field(default_factory=set)  # the members that may be missing objects themselves
 
     def add(self, other: Listed) -> Listed:
         self.pages += other.pages
@@ -79,7 +79,7 @@ class Listed:
 
 
 class Survey(NamedTuple):
-    """What a recovery has to do.
+    """The work of one recovery.
 
     :param todo: the missing shards, in the order in which they are to be recovered.
     :param overfull: see ``Lister.overfull``.
@@ -92,7 +92,7 @@ class Survey(NamedTuple):
 
 
 class Lister:
-    """Questions to the other members under the present epoch."""
+    """Lists the objects of the other members in the current epoch."""
 
     def __init__(
         self,
@@ -114,8 +114,8 @@ class Lister:
         self._placer = placer
         self._finder = finder
         self._executor = executor
-        self._absences = 0  # how often we ceased to be a member
-        self._asked_after = -1  # which of them we have asked what was gathered meanwhile
+        self._absences = 0  # how often this node has ceased to be a member
+        self._asked_after = -1  # that count when all members last reported their clean epochs
         self._met = met
         state.observe(self._state_changed)
 
@@ -126,9 +126,9 @@ class Lister:
     async def survey(
         self, others: Listed, store: ObjectStore, stale: StaleIndex, unwanted: Callable[[int], bool]
     ) -> Survey | None:
-        """Compares the objects of the other members with the local ones; ``None`` when the epoch has ended.
+        """Compares the objects of the other members with the local ones; ``None`` if the epoch has ended.
 
-        :param unwanted: says that an object must not come back.
+        :param unwanted: returns true for an object that must not be recovered.
         """
         if self._ask is None or not self._state.thin:
             here, mine = await self._executor.run(lambda: (set(store.keys()), stale.oids()))
@@ -156,26 +156,26 @@ class Lister:
         return all_oids({group: bits for group, bits in listed.live.items() if vid_of_group(group) in vids})
 
     def sources(self, old_ring: Ring, *, settled: bool) -> tuple[set[NodeId] | None, set[NodeId]]:
-        """The arguments of ``others`` after a change of members.
+        """The arguments for ``others`` after a membership change.
 
-        :param settled: every member had all its objects until that change.
+        ``settled`` says that every member had all its objects until that change.
         """
         state = self._state
         many = len(state.ring.with_disks) > ASK_ALL_MAX
         moved = moves(old_ring, state.ring, state.widths) if many and settled else None
-        if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # that needs to know of every object
+        if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # ``overfull`` needs every object
             return None, set()
         me, there = state.me.id, {node.id for node in old_ring.nodes}
         holders = {node for before, now in moved if me in now and me not in before for node in before}
         return holders, {node.id for node in state.ring.nodes if node.id not in there}
 
     async def others(self, holders: Collection[NodeId] | None = None, new: Collection[NodeId] = ()) -> Listed | None:
-        """What the other members hold; ``None`` when the epoch ended before all answered.
+        """Lists the objects of the other members; ``None`` if the epoch ends before all have answered.
 
-        :param holders: who had what belongs here now. Only these and the ``new`` members are asked, unless one of them
-            may lack something itself.
+        ``holders`` are the previous replica nodes of the objects that belong here now. Only these and the ``new``
+        members are asked, unless one of them may be missing objects itself.
         """
-        epoch = self._state.epoch  # whose members these are; the next one may have begun when their tasks do
+        epoch = self._state.epoch  # read now, because the next epoch may begin before the tasks start
         others = [node.id for node in self._state.ring.with_disks if node.id != self._state.me.id]
         asked = others if holders is None else [node for node in others if node in holders or node in new]
         listed = await self._lists(asked, epoch)
@@ -232,7 +232,7 @@ class Lister:
         return None
 
     async def _list(self, node: NodeId, epoch: int) -> Listed | None:
-        """What ``node`` holds. Asked until it answers or the epoch is over: else something is overlooked."""
+        """The objects of ``node``. Retries until it answers or the epoch ends, so that no object is overlooked."""
         room = LIST_BYTES_FIRST
         asked = first = 0
         found = Listed()
@@ -281,14 +281,14 @@ class Lister:
         return await self._executor.run(work)
 
     def begin_anew(self) -> None:
-        """The cluster was formatted while we were a member: there is nothing to ask for."""
+        """Called when the cluster is formatted while this node is a member, so that ``gathered`` need not ask."""
         self._asked_after = self._absences
 
     async def gathered(self) -> tuple[int, dict[str, int]]:
-        """``gathered`` and ``gathered_with`` of ``Progress`` as the other members know them; empty without need to ask.
+        """Asks the other members for ``Progress.gathered`` and ``gathered_with``. Both are empty if that is needless.
 
-        Members learn of it together, from what everybody announces. So only what was before our time is asked for,
-        until all have answered.
+        All members learn of a clean epoch from the same broadcasts. So this node asks only after an absence, and only
+        until all members have answered once.
         """
         if self._asked_after == self._absences:
             return 0, {}
@@ -314,17 +314,17 @@ class Lister:
     async def lacking(
         self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool], each: Sequence[Bitmaps] = ()
     ) -> dict[ShardKey, None]:
-        """What of ``oids`` belongs here and is not: first the inodes, then the objects with the fewest shards to spare.
+        """The missing shards of ``oids``: first the inodes, then the objects with the fewest shards to spare.
 
         :param oids: ascending.
-        :param unwanted: of an object that nobody wants back.
+        :param unwanted: returns true for an object that must not be recovered.
         :param each: the objects of each member that has sent an inventory.
         """
         locate, ranks = self._placer.locator(self._state.ring), defaultdict[int, list[ShardKey]](list)
         group, needed, shards = -1, 0, list[int]()
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
-                await checkpoint()  # others get their turn
+                await checkpoint()  # lets other tasks run
             if (index := locate(oid)) is None or (key := ShardKey(oid, index)) in here or unwanted(oid):
                 continue
             if each and oid >> SHIFT != group:
@@ -354,7 +354,7 @@ class Lister:
         return sorted(found)
 
     async def overfull(self, oids: list[int]) -> bool:
-        """The cluster is to avoid full disks, and some node has less space than it would have to hold."""
+        """Whether the cluster is set to avoid full disks, and some node has less space than its objects need."""
         if not self._state.flags & ClusterFlag.AVOID_DISK_FULL or self._state.thin:
             return False  # the number of thin objects says nothing about their space
         needed: dict[NodeId, int] = {}

@@ -1,7 +1,8 @@
-"""What belongs here and is not here, and how each shard of it comes: out of turn when a request waits for it.
+"""Tracks the shards that are missing on this node, and fetches each. One that a request waits for comes first.
 
-A fetched shard never replaces one that appeared meanwhile: a write that missed us was not acknowledged, and is settled
-by its primary. A removal that comes while a shard is fetched, or after it was set aside, wins over the old versions.
+A fetched shard never replaces one that has appeared meanwhile: a write that missed this node was not acknowledged, and
+its primary resyncs the object. A removal wins over the old versions, whether it arrives during the fetch or after the
+shard was marked stale.
 """
 
 from __future__ import annotations
@@ -36,16 +37,16 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-COMPARE_BYTES_MIN = 64 << 10  # from here on asking for a digest is cheaper than fetching what we may have already
+COMPARE_BYTES_MIN = 64 << 10  # from this size on, asking for a digest is cheaper than fetching what we may have already
 
-# After these the shard is still to be recovered: forgotten, it would be short of a copy that everybody believes in.
+# After these results the shard stays on the list. Otherwise the cluster would count on a shard that does not exist.
 _AGAIN = RETRYABLE | {Result.NO_SPACE}
 
 Fetched: TypeAlias = Callable[[int], None]
 
 
 class Missing:
-    """The shards that one sheep lacks."""
+    """The shards that this node lacks."""
 
     def __init__(
         self,
@@ -77,22 +78,22 @@ class Missing:
         self._spawn = spawn
         self._pace = pace
         self.todo: dict[ShardKey, None] = {}
-        """To be recovered."""
+        """The shards that are still to be recovered."""
         self.misplaced: set[ShardKey] = set()
         """Those of them that are here, but on the wrong disk, or in a file although the cluster is thin."""
         self.in_vain: dict[ShardKey, None] = {}
-        """Looked for in vain, though they should exist."""
+        """The shards that should exist, but could not be recovered."""
         self.no_room: dict[ShardKey, None] = {}
-        """Found no space here when they were tried last."""
+        """The shards whose last attempt has failed for lack of space."""
         self._all_tried = all_tried
         self._fetching: dict[ShardKey, list[Fetched]] = {}
 
     def has_no_room(self, key: ShardKey) -> bool:
-        """The shard belongs here and is missing for want of space: to bring it again would fail again."""
+        """Whether the shard is missing for lack of space, so that another fetch would fail too."""
         return key in self.no_room
 
     def fetch(self, oid: int, index: int, done: Fetched) -> None:
-        """The shard is here, brought from wherever it exists; ``done(result)``, NO_OBJ when nobody has it."""
+        """Fetches the shard urgently, and calls ``done(result)``. The result is NO_OBJ if no node has it."""
         key = ShardKey(oid, index)
         done = self._pace.hurried(oid, done)
         waiting = self._fetching.get(key)
@@ -103,7 +104,7 @@ class Missing:
         self._spawn(self._fetch_task, key)
 
     def look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
-        """``done(result, content)`` of an object of whole copies that finds no room here; it stays where it is."""
+        """Reads a replicated object that does not fit here from other nodes, and calls ``done(result, content)``."""
         self._spawn(self._look, oid, done)
 
     async def _look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
@@ -123,7 +124,7 @@ class Missing:
                 done(result, content)
 
     def under_way(self, key: ShardKey) -> bool:
-        """Somebody waits for the shard already."""
+        """Whether the shard is being fetched."""
         return key in self._fetching
 
     async def fetched(self, oid: int, index: int) -> int:
@@ -131,7 +132,7 @@ class Missing:
         return await result_of(self._batcher, lambda done: self.fetch(oid, index, done))
 
     async def bring(self, key: ShardKey) -> None:
-        """As ``fetched``, without hurry, by the caller's own task."""
+        """As ``fetched``, but not urgent, and in the caller's own task."""
         if key in self._fetching:
             await result_of(self._batcher, self._fetching[key].append)
         else:
@@ -139,7 +140,7 @@ class Missing:
             await self._fetch_task(key)
 
     def arrived(self, keys: Iterable[ShardKey]) -> None:
-        """A batch has brought these shards."""
+        """Takes the shards that a batch has recovered off the list."""
         for key in keys:
             self.todo.pop(key, None)
             self.no_room.pop(key, None)
@@ -147,7 +148,7 @@ class Missing:
             self._all_tried()
 
     def mend(self, oid: int, done: Fetched) -> None:
-        """All shards of the object are where they belong, which its primary sees to."""
+        """Has the object's primary rebuild its missing shards, and calls ``done(result)``."""
         placement = self._placer.placement(oid)
         if placement.primary is None:
             done(Result.HALT)
@@ -175,7 +176,7 @@ class Missing:
                     self.no_room[key] = None
                 if result not in _AGAIN:
                     if result and result != Result.NO_OBJ:
-                        # It exists and is not here: nobody may clean up yet.
+                        # The shard exists and is missing here, so no node may delete stale versions yet.
                         self.in_vain[key] = None
                     self.todo.pop(key, None)
                     if not self.todo:
@@ -188,7 +189,7 @@ class Missing:
     async def _fetch(self, key: ShardKey) -> int:
         store = self._keep.shards.store
         if key in self.misplaced:
-            # In its lane, so that nobody who began before the disks changed still writes where it was.
+            # In the shard's queue, so that no write from before the change of disks still goes to the old place.
             self.misplaced.discard(key)
             await self._keep.in_lane(key, partial(store.relocate, key))
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
@@ -228,12 +229,12 @@ class Missing:
             self._finder.drop(found.incoming)
 
     async def _take(self, key: ShardKey, found: Found, placement: Placement, generation: int) -> int:
-        """What was found is stored, if it still belongs here."""
+        """Stores the shard that was found, if it still belongs here."""
         if not await self._wanted.again(key.oid, found.version):
             return Result.NO_OBJ
         if self._standing.generation != generation:
             return Result.OLD_NODE_VER
-        # No await from this look to the lane of the shard: a removal that comes later waits there.
+        # No await from this check to the shard's queue: a removal that comes later waits there.
         if self._standing.removed_here(key.oid):
             return Result.NO_OBJ
         if found.own:
@@ -258,14 +259,14 @@ class Missing:
         return Result.EIO
 
     async def _fetch_strip(self, oid: int, placement: Placement) -> int:
-        """The primary brings the strip."""
+        """Has the primary rebuild the erasure-coded shard."""
         result = await result_of(self._batcher, lambda done: self.mend(oid, done))
         if result == Result.EIO:
             self.in_vain[ShardKey(oid, placement.index)] = None
         return result
 
     async def _revive(self, key: ShardKey, placement: Placement, newest: int) -> bool:
-        """What was set aside here last, in epoch ``newest``, is live again, if a present holder has exactly that."""
+        """Makes the stale version of epoch ``newest`` live again, if it equals a current replica."""
         generation, store = self._standing.generation, self._keep.shards.store
         for node in placement.others:
             theirs = await self._finder.digest(node, key.oid) if await self._is_current(node, key, placement) else None
@@ -282,7 +283,7 @@ class Missing:
         return False
 
     async def _is_current(self, node: NodeId, key: ShardKey, placement: Placement) -> bool:
-        """Whether ``node`` serves its replica in this epoch. It gives the digest also of one that may be outdated."""
+        """Whether ``node`` serves its replica in this epoch. It returns a digest even for one that may be outdated."""
         try:
             return (await self._finder.ask(node, key, placement, self._state.epoch, length=0)).version == LIVE
         except TransportError:

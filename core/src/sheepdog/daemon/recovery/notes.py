@@ -1,22 +1,23 @@
-"""What recovery must remember over a restart of the process: small files beside the config file.
+"""Keeps the state of recovery across a restart of the process, in small files beside the config file.
 
-``recovery.state`` says how far recovery came (see ``Progress``). ``recovery.active`` lists the objects that may differ
-between their holders because changes of them were under way, so that after a crash of all holders at once exactly
-those are compared. Marking an object is a write into the page cache, which a killed process leaves behind.
-Only where answers mean durable data it is flushed, before the data is (``Shards.before_flush``). In a thin cluster the
-end of the small-write log stands in for the newest marks (``storage.small_writes``).
+``recovery.state`` records how far recovery has come (see ``Progress``).
 
-Marks lie in two halves. While one takes new marks, the other keeps those of the period before; when a period is over,
-the older half is rewritten with the objects of which changes are still under way, and takes the new marks from then on.
-So a mark is never gone before its change is over, and no mark has to be removed when a change ends.
+``recovery.active`` lists the objects whose replicas may differ because writes were in flight, so that exactly those are
+compared after all their nodes have crashed at once. Marking an object is a write to the page cache, which survives a
+killed process. Only a node with durable writes flushes the marks, and it does so before the data
+(``Shards.before_flush``). In a thin cluster, the end of the small-write log stands in for the newest marks
+(``storage.small_writes``).
 
-``recovery.removed`` lists the objects that were removed since everything was gathered last:
-somebody who was away may still have them, and they must not come back with him. When everything is gathered it is
-emptied.
+The marks lie in two halves. While one takes new marks, the other keeps those of the previous period. When a period
+ends, the older half is rewritten with the objects that still have writes in flight, and takes the new marks from then
+on. So a mark outlasts its write, and the end of a write need not remove one.
+
+``recovery.removed`` lists the objects that were removed since the last clean epoch. An absent node may still have them,
+and they must not come back with it. The next clean epoch empties the list.
 
 ``recovery.intents`` belongs to the write cache (``storage.write_cache``), and exists once that has been used.
 
-The original knows none of these files and looks at none but its own.
+The original Sheepdog ignores all of these files.
 """
 
 from __future__ import annotations
@@ -42,16 +43,16 @@ from sheepdog.toolkit.state_files import read_state_file, write_state_file
 logger = logging.getLogger(__name__)
 
 MARKS_MAX = 1 << 16  # per half; far above what can be in flight
-REMOVALS_MAX = 1 << 20  # entries; half as many are noted at once, the rest is for changes
+REMOVALS_MAX = 1 << 20  # entries; half of them for distinct objects, the rest for updates
 _WORD = Struct("<Q")
-_REMOVAL = Struct("<QQ")  # oid; the epoch it was removed in, 0: it was made again
+_REMOVAL = Struct("<QQ")  # the oid, and the epoch of its removal or 0 if it was created again
 _CHECK = Struct("<I")  # of one removal; 0 if an earlier release has written it
 _CHECKS_AT = _REMOVAL.size * (
     1 + REMOVALS_MAX
-)  # behind a count and what it counts, where earlier releases cut the file
+)  # after the count and the entries, where earlier releases truncate the file
 _REMOVED_BYTES = _CHECKS_AT + _CHECK.size * REMOVALS_MAX
 _HALF_BYTES = 8 * (1 + MARKS_MAX)  # a count and the oids
-REMOVED_BYTES_MIN = 64 << 10  # of the list of removals have their space in any case
+REMOVED_BYTES_MIN = 64 << 10  # so much of the list of removals is preallocated
 
 
 def _check(oid: int, epoch: int) -> int:
@@ -60,16 +61,15 @@ def _check(oid: int, epoch: int) -> int:
 
 @dataclass(slots=True)
 class Progress:
-    """How far recovery came.
+    """How far recovery has come. ``gathered`` is the last clean epoch.
 
-    :param ctime: of the cluster that this is about.
-    :param gathered: the newest epoch of which every member had all it should have.
-    :param retired: every object that does not belong here in an epoch up to this one was set aside.
-    :param lossy: up to this epoch something may be missing here that was stored here: a disk went.
+    :param ctime: of the cluster that this state belongs to.
+    :param retired: the store is checked up to this epoch: every shard that one of them excludes is marked stale.
+    :param lossy: shards that were stored here up to this epoch may be gone, because a disk was lost.
     :param disabled: recovery is switched off for the cluster.
-    :param gathered_with: node -> the newest gathered epoch of which it was a member. It had handed over everything that
-        it held before that epoch.
-    :param disks: the directories that objects were stored in: without one of them, something may be missing.
+    :param gathered_with: by node, the last clean epoch of which it was a member. It had handed over all that it held
+        before that epoch.
+    :param disks: the directories that have stored objects. If one of them is absent, shards may be missing.
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.
     """
@@ -96,7 +96,7 @@ class Progress:
 
 
 class Notes(Marks):
-    """Notes that last as long as this value: for gateways, tests and simulations."""
+    """The state of recovery in memory only, for gateways, tests and simulations."""
 
     def __init__(self) -> None:
         self.progress = Progress()
@@ -104,10 +104,10 @@ class Notes(Marks):
         self._current = 0
         self._intents = b""
         self.removed: dict[int, int] = {}
-        """oid -> the epoch it was removed in, since everything was gathered last."""
+        """By oid, the epoch of its removal, since the last clean epoch."""
 
     def save(self) -> None:
-        """``progress`` survives the process. May block.
+        """Makes ``progress`` durable. May block.
 
         :raises ConfigError: it cannot be written, and a restart may find the former state.
         """
@@ -117,31 +117,31 @@ class Notes(Marks):
         return sorted({*self._halves[0], *self._halves[1]})
 
     def mark(self, oid: int) -> None:
-        """Changes of ``oid`` begin. Called once per object and period; must not block."""
+        """Records that writes to ``oid`` begin. Called once per object and period; must not block."""
         self._halves[self._current][oid] = None
 
     def turn(self, active: Iterable[int]) -> None:
-        """A new period begins; changes of ``active`` are still under way."""
+        """Begins a new period. The objects in ``active`` still have writes in flight."""
         self._current ^= 1
         self._halves[self._current] = dict.fromkeys(active)
 
     def note_removal(self, oid: int, epoch: int) -> None:
-        """The object is about to be removed. Must not block."""
+        """Records that the object is about to be removed. Must not block."""
         self.removed[oid] = epoch
 
     def forget_removal(self, oid: int) -> None:
-        """The object is made again. Must not block."""
+        """Records that the object is created again. Must not block."""
         self.removed.pop(oid, None)
 
     def forget_removals(self) -> None:
-        """Nobody has anything of what was removed any more. Must not block."""
+        """Empties the list of removals, because no node has these objects any more. Must not block."""
         self.removed = {}
 
     def flush(self) -> None:
-        """All marks and removals so far survive power loss. May block, called from worker threads."""
+        """Makes all marks and removals so far durable. May block, and is called from worker threads."""
 
     def flush_but_marks(self) -> None:
-        """As ``flush``, but calls of ``mark`` alone are no reason for one."""
+        """As ``flush``, but skips the file of marks if only ``mark`` has changed it."""
 
     def mark_durably(self, oids: Iterable[int]) -> None:
         """Marks objects at the start, before ``recall``. May block."""
@@ -158,11 +158,11 @@ class Notes(Marks):
         self._intents = data
 
     def close(self) -> None:
-        """Nothing is used after this."""
+        """Closes the files. No other call may follow."""
 
 
 def read_progress(base: str) -> Progress:
-    """What the base directory has; a damaged file is taken for none. Changes nothing."""
+    """Reads ``recovery.state`` in the base directory. A damaged file counts as absent. Changes nothing."""
     try:
         found = json.loads(read_state_file(base, RECOVERY_STATE) or b"{}")
         known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
@@ -193,10 +193,10 @@ def read_marks(base: str) -> frozenset[int] | None:
 
 
 class FileNotes(Notes):
-    """Notes in the base directory of a sheep."""
+    """The state of recovery in files of a node's base directory."""
 
     def __init__(self, base: str) -> None:
-        """Reads what an earlier process left; a damaged file is taken for none."""
+        """Reads the files of an earlier process. A damaged file counts as absent."""
         super().__init__()
         self._base = base
         self._path = os.path.join(base, RECOVERY_STATE)
@@ -224,7 +224,7 @@ class FileNotes(Notes):
             self._counts[half] = min(count, MARKS_MAX)
 
     def save(self) -> None:
-        # Two threads may be here at once; what is older must not come last.
+        # Two threads may save at once, and the older state must not be written last.
         with self._saving:
             self._save()
 
@@ -250,7 +250,7 @@ class FileNotes(Notes):
             logger.error("more than %d objects change at once, oid=%016x is not marked", MARKS_MAX, oid)
             return
         at = half * _HALF_BYTES
-        # The count last: a process that is killed in between leaves a list that is whole.
+        # Write the count last, so that a kill in between leaves a valid list.
         if self._active.write(at + 8 + 8 * count, _WORD.pack(oid)):
             self._active.write(at, _WORD.pack(count + 1))
             self._counts[half] = count + 1
@@ -290,13 +290,13 @@ class FileNotes(Notes):
         elif self._removed.write(_REMOVAL.size * (1 + self._removals), _REMOVAL.pack(oid, epoch)):
             self._removed.write(_CHECKS_AT + _CHECK.size * self._removals, _CHECK.pack(_check(oid, epoch)))
             self._removals += 1
-            # The count last: a process that is killed in between leaves a list that is whole.
+            # Write the count last, so that a kill in between leaves a valid list.
             self._removed.write(0, _WORD.pack(self._removals))
 
     def _compact(self) -> None:
-        """The list says each thing once."""
-        # From the front, under the old count: an entry that is overwritten was repeated before it already, or was
-        # superseded by a later one. So a process that is killed in the middle leaves a list that says the same.
+        """Rewrites the list with one entry for each removed object."""
+        # The list is rewritten from the front, under the old count. An overwritten entry has already been copied, or a
+        # later one supersedes it. So a kill in the middle leaves a list with the same meaning.
         entries = list(islice(self.removed.items(), REMOVALS_MAX // 2))
         packed = b"".join(_REMOVAL.pack(oid, epoch) for oid, epoch in entries)
         self._removed.write(_CHECKS_AT, bytes(_CHECK.size * len(entries)))

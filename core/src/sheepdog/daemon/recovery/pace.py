@@ -1,10 +1,9 @@
-"""How fast recovery goes: the operator's throttle, and consideration for clients.
+"""Limits the speed of recovery, by the operator's throttle and in favour of clients.
 
-A node without clients recovers as fast as it can, with several pieces of an object under way. While requests of clients
-come in, its own or those that other nodes pass on, it fetches one piece at a time, at the rate that the guests' latency
-allows (``allowance``). A small request waits for the pieces that are under way, so these are small at a low rate. The
-same holds when a node that it fetches from has clients. An object that a request waits for is *urgent*: it is fetched
-at once, and the others wait.
+A node without clients recovers as fast as it can, with several pieces of an object in flight. While client requests
+arrive, directly or through other nodes, it fetches one piece at a time, at the rate that the guests' latency allows
+(``allowance``). A small request waits for the pieces in flight, so these are small at a low rate. The same holds when a
+source node has clients. An object that a request waits for is *urgent*: it is fetched at once, and the others wait.
 """
 
 from __future__ import annotations
@@ -17,29 +16,29 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 
-LOOK_S = 0.5  # a wait is at most so long before it is looked whether recovery was replaced
-PIECE_BYTES = 4 << 20  # an object of the usual size is one
-PIECE_BYTES_URGENT = 512 << 10  # others of whoever waits for the object may want something small at the same time
-PIECE_BYTES_MIN = 256 << 10  # while clients are at work
+LOOK_S = 0.5  # the longest wait between two checks whether the recovery was replaced
+PIECE_BYTES = 4 << 20  # a whole object of the default size
+PIECE_BYTES_URGENT = 512 << 10  # the waiting client may have small requests in flight too
+PIECE_BYTES_MIN = 256 << 10  # while clients are active
 WRITE_BYTES = 2 << 20
-AHEAD = 3  # pieces of one object under way while nobody else wants anything
-LOOK_AGAIN_S = 0.004  # several looks for each piece would be a twentieth of its CPU
-BUSY_S = 0.1  # so long after a client's last request the sheep counts as busy
-STAND_BACK_S = 0.1  # at most, for an urgent object whose holders are slow
+AHEAD = 3  # pieces of one object in flight, if it is urgent or no client is active
+LOOK_AGAIN_S = 0.004  # counting the requests several times for each piece would cost 5 % of its CPU
+BUSY_S = 0.1  # the node counts as busy for this long after a client's last request
+STAND_BACK_S = 0.1  # the longest wait for an urgent object whose sources are slow
 BREATH_S = 0.004  # a piece has the bytes that the rate allows in this time
 REQUEST_BYTES = 16 << 10  # a smaller answer costs as much as one of this size
-DEBT_S_MAX = 0.5  # for so long at most, the others make up for what urgent objects have taken
+DEBT_S_MAX = 0.5  # the longest time for which other objects wait to make up for urgent transfers
 HEAD_START_S = 0.4  # for the guests in a new epoch, whose requests need new connections, leases and replicas
 HEAD_START_STEP_S = 0.02
 RECENT_S = 2.0  # a guest whose last request is not older may be waiting for that epoch
 
 
 class Pace:
-    """Of one sheep's recovery.
+    """Paces the recovery of one node.
 
-    :param requests: how many requests of clients there were so far.
-    :param pieces: how many that nobody waits for may be under way at a time while no client is at work.
-    :param rate: the bytes a second that may be fetched while clients are at work.
+    :param requests: returns the number of client requests so far.
+    :param pieces: the number of pieces that are not urgent and may be in flight while no client is active.
+    :param rate: returns the bytes a second that may be fetched while clients are active.
     """
 
     def __init__(self, clock: Clock, requests: Callable[[], int], pieces: int, rate: Callable[[], int]) -> None:
@@ -60,23 +59,23 @@ class Pace:
         self._changed_urgency = anyio.Event()
         self._families: dict[int, anyio.Event] = {}
         self._pieces = pieces
-        self._window = 1  # of these at the moment: it grows with each that came while no client was at work
-        self._under_way = 0  # pieces that nobody waits for
-        self._waiting: deque[anyio.Event] = deque()  # to be under way
+        self._window = 1  # the current limit; it grows with each piece that arrives while no client is active
+        self._under_way = 0  # pieces in flight that are not urgent
+        self._waiting: deque[anyio.Event] = deque()  # pieces that wait for the window
 
     def throttle(self) -> tuple[int, int, bool]:
-        """(objects, milliseconds, on)."""
+        """The throttle: objects per interval, the interval in milliseconds, and whether it is on."""
         return self._throttle
 
     def set_throttle(self, count: int, interval_ms: int, on: bool) -> None:
-        """At most ``count`` objects start per ``interval_ms``."""
+        """Lets at most ``count`` objects start per ``interval_ms``."""
         self._throttle = (count, interval_ms, on)
         self._started = 0
         self._window_began = self._clock.monotonic()
         self._changed.set()
 
     async def turn(self, halted: Callable[[], bool]) -> None:
-        """One more object may start, or ``halted()``."""
+        """Waits until the throttle lets one more object start, or ``halted()`` is true."""
         while not halted():
             count, interval_ms, on = self._throttle
             now = self._clock.monotonic()
@@ -91,22 +90,22 @@ class Pace:
                 await self._changed.wait()
 
     def look(self) -> None:
-        """Called from a timer: a recovery that begins long after the last request finds nobody at work."""
+        """Samples the request count. A timer calls it, so that a new recovery does not take old requests as recent."""
         now = self._clock.monotonic()
         if now < self._look_at:
-            return  # a look costs more than what it is asked before
+            return  # sampling costs more than the decisions that depend on it
         self._look_at = now + LOOK_AGAIN_S
         requests = self._requests()
         if requests != self._seen:
             self._seen, self._seen_at = requests, now
 
     def busy_here(self) -> bool:
-        """Requests of clients come to this sheep. What others say is left out: two would tell each other for ever."""
+        """Whether this node has client requests. Busy sources do not count, or two nodes would keep each other busy."""
         self.look()
         return self._clock.monotonic() - self._seen_at < BUSY_S
 
     def busy(self) -> bool:
-        """Clients are at work, here or where objects are fetched from."""
+        """Whether clients are active on this node or on a source node."""
         return self.busy_here() or self._clock.monotonic() - self._told_at < BUSY_S
 
     async def give_head_start(self, began_s: float, needed: Callable[[], bool]) -> None:
@@ -121,11 +120,11 @@ class Pace:
                 await anyio.sleep(HEAD_START_STEP_S)
 
     def source_busy(self) -> None:
-        """A sheep that something is fetched from has clients at work."""
+        """Records that a source node has active clients."""
         self._told_at = self._clock.monotonic()
 
     def hurry(self, oid: int) -> None:
-        """One more request waits for the object, until ``calm``."""
+        """Makes the object urgent for one more request, until ``calm``."""
         self._urgent[oid] += 1
         if self._urgent[oid] == 1:
             self._tell()
@@ -150,7 +149,7 @@ class Pace:
 
     @asynccontextmanager
     async def alone(self, family: int, oid: int) -> AsyncIterator[None]:
-        """One object of the family is rebuilt at a time, so that it can be the base of the next. Urgent ones pass."""
+        """Admits one object of a family at a time, so that it can be the base of the next. Urgent ones do not wait."""
         while family in self._families and oid not in self._urgent:
             with anyio.move_on_after(STAND_BACK_S):
                 await self._families[family].wait()
@@ -169,7 +168,7 @@ class Pace:
             self._waiting.popleft().set()
 
     def piece_bytes(self, oid: int) -> int:
-        """How much of the object to ask for at a time."""
+        """The number of bytes of the object to request at a time."""
         if oid in self._urgent:
             return PIECE_BYTES_URGENT
         if not self.busy():
@@ -177,7 +176,7 @@ class Pace:
         return min(max(int(self._rate() * BREATH_S) // PIECE_BYTES_MIN, 1) * PIECE_BYTES_MIN, PIECE_BYTES)
 
     def received(self, count: int) -> None:
-        """An answer with so many bytes has come. The next piece waits until the rate has allowed them."""
+        """Counts a reply of ``count`` bytes. The next piece waits until the rate has allowed them."""
         self.received_bytes += count
         if self.busy():
             now = self._clock.monotonic()
@@ -188,15 +187,15 @@ class Pace:
         return oid in self._urgent or not self.busy()
 
     def ahead(self, oid: int) -> int:
-        """How many pieces of the object may be under way at a time."""
+        """The number of pieces of the object that may be in flight at a time."""
         return AHEAD if self._quick(oid) else 1
 
     def write_bytes(self, oid: int) -> int:
-        """How much of the object is worth a change of thread to write it down."""
+        """The number of bytes of the object to collect before a worker thread writes them."""
         return 0 if oid in self._urgent or self.busy() else WRITE_BYTES
 
     async def breath(self, oid: int) -> bool:
-        """The next piece of the object may be fetched; ``over`` is called with the answer when it is here."""
+        """Waits until the next piece may be fetched. The caller passes the result to ``over`` after the fetch."""
         stood_back = False
         while oid not in self._urgent:
             if self._urgent and not stood_back:
@@ -222,14 +221,14 @@ class Pace:
         return True
 
     def over(self, counted: bool) -> None:
-        """A piece is here, or will not be."""
+        """Ends the fetch of a piece, whether it has succeeded or not."""
         if counted:
             self._under_way -= 1
             self._window = 1 if self.busy() else min(self._window + 1, self._pieces)
             self._let_in()
 
     def _room(self) -> int:
-        """For so many more pieces that nobody waits for."""
+        """The number of further pieces that are not urgent and may start."""
         return (1 if self.busy() else self._window) - self._under_way
 
     def _let_in(self) -> None:

@@ -19,11 +19,11 @@ from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
 
-AT_ONCE = 1024  # shards that are tried in batches before those of them that are left
+AT_ONCE = 1024  # shards that are tried in batches before the rest of them is fetched singly
 
 
 class Passes:
-    """The passes of one node over its list."""
+    """Runs the passes of one node over its list of missing shards."""
 
     def __init__(
         self,
@@ -41,10 +41,10 @@ class Passes:
         self._pace = pace
         self._parallel = parallel
         self.paused = False
-        """The last pass has left shards out for the sake of room."""
+        """The last pass has left shards out because a disk is nearly full."""
 
     async def run(self, deferred: Set[ShardKey], halted: Callable[[], bool]) -> None:
-        """Ends early when ``halted()``."""
+        """Runs one pass, which ends early if ``halted()`` is true."""
         missing, paused = self._missing, False
         listed = iter([key for key in missing.todo if key not in deferred])
 

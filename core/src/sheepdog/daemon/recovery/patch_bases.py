@@ -27,7 +27,7 @@ class Relative(NamedTuple):
 
 
 def closest(store: ObjectStore, key: ShardKey, printer: Fingerprinter) -> Relative:
-    """Reads the disk. Zeros have no fingerprints."""
+    """The closest relative of the shard, or zeros, which have no fingerprints. Reads the disk."""
     found = store.closest(key)
     return Relative(0, b"") if found is None else Relative(found.oid, printer.of_shard(store, found, None))
 

@@ -50,7 +50,7 @@ class _SourceMoved(Exception):
 
 
 class Patcher:
-    """Of one sheep."""
+    """Computes the patches for the objects of which this node is the primary."""
 
     def __init__(
         self, finder: Finder, standing: Standing, wanted: Wanted, executor: Executor, batches: Batches | None
@@ -62,7 +62,7 @@ class Patcher:
         self._executor = executor
 
     async def plan(self, oid: int, placement: Placement, there: Mapping[int, Answer]) -> Patches | None:
-        """What the nodes without a live shard need; ``None`` if whole shards have to be rebuilt.
+        """The patches for the nodes without a live shard; ``None`` if whole shards have to be rebuilt.
 
         :param there: what each node has answered when it was asked for its live shard.
         :raises SheepdogError: a node does not answer, or the epoch has changed.

@@ -1,4 +1,4 @@
-"""How far recovery has come, for the log and for observers: one line for each percent, at most."""
+"""Reports the progress of recovery to the log and to observers, at most once for each percent."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ logger = logging.getLogger(__name__)
 
 
 class ProgressReport:
-    """Looks at the state of recovery now and then and tells what is new."""
+    """Polls the status of recovery, and reports its changes."""
 
     def __init__(self, status: Callable[[], RecoveryStatus], state: SheepState, announcer: Announcer) -> None:
         self._status = status
         self._state = state
         self._announcer = announcer
-        self._told: tuple[int, int] | None = None  # percent, objects in all; None while nothing is recovered
+        self._told: tuple[int, int] | None = None  # the last reported percent and total; None outside a recovery
 
     @property
     def busy(self) -> bool:
-        """Something is recovered."""
+        """Whether a recovery is being reported."""
         return self._told is not None
 
     def tick(self) -> None:
-        """Called from a timer; costs nothing worth mentioning while nothing is recovered."""
+        """Called from a timer. It is cheap while no recovery runs."""
         now = self._status()
         if now.awaited:
             self._told = None

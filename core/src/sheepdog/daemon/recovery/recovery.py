@@ -1,19 +1,18 @@
-"""Brings back to this sheep what it should hold and does not.
+"""Runs the recovery of one node, which restores the shards that belong to it and are missing.
 
-After each change of membership, disks or number of copies:
+These steps follow each change of the members, the disks or a replica count:
 
-1. *Set aside.* What the ring does not assign to this sheep any more goes to the stale area, under the last epoch in
-   which it was valid. If several epochs went by before that was done, a shard must have belonged here in each of
-   them: it missed changes otherwise. Until this is checked, requests for such shards are answered "try again"
-   (``Shards.gate``).
-2. *List.* The others say what they have, live and stale (``lister``). What belongs here and is not here is to be
-   recovered. If there are many, and everybody had everything until a single change of members, only those are asked
-   which held what belongs here now, and whoever has come.
-3. *Recover.* Each shard is found (``fetch``) and stored (``missing``), inodes first; strips are mended by their primary
-   (``settle``). A request that needs a shard that is still missing has it fetched at once, out of turn. The
-   shards of a node that is expected back wait until then (``deferral``).
-4. *Finish.* Every member announces when nothing it should have is missing, and the ring has enough zones to read all
-   that it stores. When all have, they delete the stale shards that are not needed (``purge``).
+1. *Mark stale.* A shard that the ring no longer assigns to this node becomes stale, with the last epoch in which it was
+   valid (``aside``). If several epochs have passed, a shard must have belonged here in each of them, or it has missed
+   changes. Until that is checked, ``Shards.gate`` makes requests for such shards retry.
+2. *List.* The other members report their live and stale objects (``lister``), from which the node derives its missing
+   shards. In a large cluster that was clean before a single membership change, it asks only the previous replica nodes
+   of its objects and the new members.
+3. *Fetch.* The node finds (``fetch``) and stores (``missing``) each shard, inodes first. The primary rebuilds
+   erasure-coded shards (``settle``). A shard that a request needs is fetched at once. The shards of a node that is
+   expected back wait for its return (``deferral``).
+4. *Finish.* A member announces completion when it misses nothing, and the ring has enough zones to read all that it
+   stores. When all members have done so, they delete the stale shards that are not needed (``purge``).
 """
 
 from __future__ import annotations
@@ -69,14 +68,14 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 PREPARING, RECOVERING, NOTIFYING = 0, 1, 2
-PARALLEL_PER_DISK = 4  # objects; each of them in pieces, one after the other
-PIECES_SPARE = 2  # under way, beside one for every other object: the rest is being written down
+PARALLEL_PER_DISK = 4  # objects, each of which is fetched piece by piece
+PIECES_SPARE = 2  # pieces in flight, besides one for every second object; the others are being written
 RETRY_S = 0.5
-ROOM_RETRY_S = 5.0  # for what found no space on our disks, until somebody makes some
+ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
 
 
 class Recovery:
-    """The recovery of one sheep. ``run`` is its background task."""
+    """The recovery of one node. ``run`` is its background task."""
 
     def __init__(
         self,
@@ -100,14 +99,15 @@ class Recovery:
         delay_s: float = 0.0,
         ask: Ask | None = None,
     ) -> None:
-        """
-        :param gateway: is made later, because it needs recovery itself.
+        """Builds the parts of recovery.
+
+        :param gateway: returns the gateway, which is constructed later because it needs this object.
         :param ring_of: finds the ring of an earlier epoch.
-        :param announce: tells all members that this sheep has recovered the epoch.
-        :param requests: counts those of clients and other sheep so far.
-        :param wildcard: the first recovery takes the newest version that any member has, in doubt too.
+        :param announce: broadcasts that this node has finished the recovery of an epoch.
+        :param requests: returns the number of requests from clients and other nodes so far.
+        :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
         :param delay_s: the grace period of a member that leaves.
-        :param ask: without it, this sheep uses neither summaries nor batches.
+        :param ask: without it, this node uses neither summaries nor batches.
         """
         self._state = state
         self._shards = shards
@@ -170,15 +170,15 @@ class Recovery:
         self.retire_all, self.retire_outdated = self._returning.retire_all, self._returning.retire_outdated
         self.note_retired = self._returning.note_retired
         self._announce = announce
-        self._started = False  # membership was given once
-        self._doubts = 1  # causes for which more may be missing than a change of members explains, so far
-        self._doubts_listed = 0  # of them when the present list was made
-        self._placed_at = 0  # of them when no shard was on the wrong disk
-        self._doubts_over = 0  # of them everything is here again
-        self._pending: tuple[Ring, bool] | None = None  # (old ring, lifted) of the cause that is not taken up yet
+        self._started = False  # ``_start`` or ``reset`` has run
+        self._doubts = 1  # counts the events after which more may be missing than a membership change explains
+        self._doubts_listed = 0  # that count when the current list was made
+        self._placed_at = 0  # that count when no shard was on the wrong disk
+        self._doubts_over = 0  # that count when the last complete recovery made its list
+        self._pending: tuple[Ring, bool] | None = None  # (old ring, lifted) of a cause that ``run`` has yet to handle
         self._deleted_meanwhile = False  # a volume was deleted during this recovery
         self._active = False
-        self._held = False  # there is no room for what would have to be recovered
+        self._held = False  # some node lacks the space for its objects (``Lister.overfull``)
         self._waiting_for: tuple[Awaited, ...] = ()  # set while only deferred shards are left
         self._maintenance_changes = 0
         self._phase = PREPARING
@@ -211,7 +211,7 @@ class Recovery:
     # ---- for the control plane
 
     def status(self) -> RecoveryStatus:
-        """Where the current recovery stands. One that was switched off and has listed what is missing is none."""
+        """The status of the current recovery. One that has made its list and is switched off does not count."""
         if not self._active:
             return RecoveryStatus(unfinished=bool(self.missing.in_vain), misplaced=len(self._stranded))
         if self._phase == PREPARING:  # the counts are still those of the former recovery
@@ -224,7 +224,7 @@ class Recovery:
         return RecoveryStatus(True, self._phase, finished, self._total, True, self._waiting_for, 0, paused, received)
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
-        """The volume has another number of copies now."""
+        """Starts a recovery because the volume's replica count has changed."""
         if after < before and self._aside is not None and self._record is not None:
             self._aside.add((vid, after))
             self._record.copies_lowered()
@@ -232,7 +232,7 @@ class Recovery:
         self.membership_changed(self._state.ring, False)
 
     def volume_deleted(self) -> None:
-        """What it left behind is to be removed, and what was missing of it is not missed any more."""
+        """Schedules a sweep for orphans, and recovers again if missing shards belonged to a deleted volume."""
         self._deleted_meanwhile = self._active
         if not self._active and any(self._wanted.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
             self.membership_changed(self._state.ring, False)
@@ -240,7 +240,7 @@ class Recovery:
             self.sweeper.soon()
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
-        """Recovery towards the present ring starts, or the running one is replaced."""
+        """Starts a recovery for the current ring, which replaces a running one."""
         state = self._state
         if not self._started:
             self._start()
@@ -268,7 +268,7 @@ class Recovery:
                 self.membership_changed(self._state.ring, False)
 
     def _start(self, *, crashed: bool = True) -> None:
-        """Takes up what an earlier process noted, if it is about this cluster."""
+        """Resumes from the saved state of an earlier process, if that belongs to this cluster."""
         self._started = True
         state = self._state
         noted = self.standing.notes.progress
@@ -280,7 +280,7 @@ class Recovery:
         else:
             self.standing.progress = noted
             if noted.retired and not self._returning.fresh and self._aside is not None:
-                # Epochs may have begun that this sheep did not live to act upon.
+                # The earlier process may have ended before it checked the store against some epochs.
                 self._aside.missed(noted.unchecked(state.epoch))
             self._look_for_disks()
             if crashed and not self._returning.fresh:
@@ -290,7 +290,7 @@ class Recovery:
                     logger.info("objects whose replicas may differ: %d", len(marked))
 
     def enabled_changed(self) -> None:
-        """Recovery was switched on or off for the whole cluster."""
+        """Applies the cluster-wide switch that enables or disables recovery."""
         self.standing.progress.disabled = self._state.recovery_disabled
         self._save_soon()
         self._wake.set()
@@ -302,11 +302,11 @@ class Recovery:
         self._wake.set()
 
     def completed(self, epoch: int, node: NodeId) -> None:
-        """``node`` has everything it should have at ``epoch``; when all have, older copies are not needed any more."""
+        """Records that ``node`` has finished ``epoch``. When all members have, the stale shards are purged."""
         done = self._complete.setdefault(epoch, set())
         state = self._state
         if node in done or epoch == self.standing.progress.gathered:
-            self._doubts += 1  # it has recovered again, and may have come to what others lack
+            self._doubts += 1  # it has recovered again, and may have found objects that others lack
         done.add(node)
         if epoch != state.epoch or len(done) < len(state.ring.nodes):
             return
@@ -328,12 +328,12 @@ class Recovery:
 
     @property
     def lacking(self) -> bool:
-        """More may be missing here than what came with the last change of members."""
+        """Whether more may be missing here than the last membership change explains."""
         return self._doubts > self._doubts_over
 
     @property
     def divergent(self) -> bool:
-        """Some objects are marked for resync."""
+        """Whether any object is marked for resync."""
         return bool(self.standing.unsettled.oids)
 
     @property
@@ -342,11 +342,11 @@ class Recovery:
         return self.standing.progress.gathered
 
     def whole(self) -> bool:
-        """Everybody has everything in the present epoch, as far as we know."""
+        """Whether the current epoch is clean, and this node is neither recovering nor missing a shard."""
         return not self._active and not self.missing.in_vain and self.standing.progress.gathered == self._state.epoch
 
     def reset(self) -> None:
-        """The cluster was formatted."""
+        """Discards all state, because the cluster was formatted."""
         self._started = self._returning.fresh = True
         self._lister.begin_anew()
         self._deferral.clear()
@@ -368,20 +368,20 @@ class Recovery:
         self._save_soon()
 
     async def cleanup(self) -> None:
-        """The stale area is emptied, unless some node turns out to need what is in it.
+        """Starts to delete the stale shards that no node needs.
 
-        :raises RequestError: NODE_IN_RECOVERY; some node may still need what is set aside here.
+        :raises RequestError: NODE_IN_RECOVERY; some node may still need the stale shards.
         """
         if not self.whole():
             raise RequestError("the cluster is recovering", result=Result.NODE_IN_RECOVERY)
-        # Another sheep may recover within the epoch that was gathered, and look for what is set aside here.
+        # Another node may recover again within the clean epoch, and search for the stale shards here.
         self._purge_soon(True)
 
     def _purge_soon(self, again: bool) -> None:
-        """:param again: the epoch was gathered before, so that members without a cause since announce nothing."""
+        """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
         if self._purger is not None:
             self._spawn(self._purger.purge, self.standing.generation, again)
-        self.volume_deleted()  # before, or while we recovered
+        self.volume_deleted()  # sweeps for volumes that were deleted before or during the recovery
 
     def _save_soon(self) -> None:
         self._spawn(self.standing.save, self._executor)
@@ -389,7 +389,7 @@ class Recovery:
     # ---- disks
 
     def _look_for_disks(self) -> None:
-        """Without a disk that an earlier process had, that something is missing here proves nothing."""
+        """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch."""
         progress = self.standing.progress
         disks = list(self._store().weights()) if self._shards is not None else []
         gone = sorted(set(progress.disks).difference(disks))
@@ -401,7 +401,7 @@ class Recovery:
             self._save_soon()
 
     async def data_lost(self, epoch: int) -> None:
-        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone."""
+        """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
         notes = self.standing.notes
         if notes.progress.ctime != self._state.ctime:
             self._returning.fresh = True
@@ -412,7 +412,7 @@ class Recovery:
         self._index.forget()
 
     def lost_disk(self) -> None:
-        """A disk and what was on it is gone: that something is missing here proves nothing about the epochs so far."""
+        """Records the loss of a disk, after which the lack of a shard here proves nothing up to this epoch."""
         self.standing.progress.lossy = self._state.epoch
         self._save_soon()
         self.disks_changed()
@@ -428,7 +428,7 @@ class Recovery:
         return set(await self._lister.together(listed))
 
     def disks_changed(self) -> None:
-        """Objects are to be looked for anew."""
+        """Starts a recovery after a disk was added or removed."""
         self._look_for_disks()
         self._index.forget()
         self.membership_changed(self._state.ring, False)
@@ -462,7 +462,7 @@ class Recovery:
     # ---- removals
 
     def _shard_removed(self, key: ShardKey) -> None:
-        """A removal is about to be made: older versions of the object must not come back."""
+        """Records a removal before it is made, so that older versions of the object cannot come back."""
         self._keep.shards.touched(key)
         if self.standing.progress.gathered != self._state.epoch or self._active:
             self.standing.notes.note_removal(key.oid, self._state.epoch)
@@ -502,7 +502,7 @@ class Recovery:
             await anyio.sleep(RETRY_S)
 
     async def _try(self, step: Callable[[], Awaitable[bool | None]]) -> bool:
-        """What ``step()`` says; False after an error, which has been dealt with as far as possible."""
+        """The result of ``step()``, or False after an error, which this method handles as far as it can."""
         try:
             return bool(await step())
         except StoreDeviceError as error:
@@ -513,13 +513,13 @@ class Recovery:
         return False
 
     def _replaced(self) -> bool:
-        """A newer cause is waiting."""
+        """Whether a newer cause for recovery is pending."""
         return self._pending is not None
 
     # ---- listing
 
     async def _prepare(self, old_ring: Ring, lifted: bool) -> bool:
-        """Sets aside what left us and lists what is missing; False: try again."""
+        """Marks stale the shards that belong elsewhere, and lists the missing ones. False means retry."""
         epoch = self._state.epoch
         aside = self._aside
         if aside is None:
@@ -543,7 +543,7 @@ class Recovery:
         gathered, gathered_with = await self._lister.gathered()
         self.standing.progress.gathered = max(self.standing.progress.gathered, gathered)
         self.standing.progress.learn(gathered_with)
-        # What comes or goes while the list is made is sorted out when its turn comes.
+        # ``Missing`` checks each shard again, so objects may be created or removed while the list is made.
         survey = await self._lister.survey(
             others,
             self._store(),
@@ -601,18 +601,18 @@ class Recovery:
                 continue
             if self.missing.no_room:
                 logger.warning("no space to recover objects, retrying; objects left: %d", len(self.missing.no_room))
-            # What is left: some holder does not answer at the moment, or it is to be waited for space.
+            # The remaining shards wait for a node that does not answer now, or for space.
             until = self._clock.monotonic() + (ROOM_RETRY_S if self.missing.no_room or self._passes.paused else RETRY_S)
             while self.missing.todo and not self._halted() and self._clock.monotonic() < until:
                 await anyio.sleep(RETRY_S)
 
     def _halted(self, changes: int | None = None) -> bool:
-        """:param changes: the count of changes of maintenance that must still stand."""
+        """Whether fetching must stop. It also must if ``_maintenance_changes`` no longer equals ``changes``."""
         outdated = changes not in (None, self._maintenance_changes)
         return self._replaced() or self._state.recovery_disabled or self._held or outdated
 
     def _awaited(self) -> list[Awaited]:
-        """Nobody is, after the loss of a disk: some objects may then lack two shards."""
+        """The absent nodes to wait for. None after the loss of a disk, since an object may then lack two shards."""
         lossy = self.standing.progress.lossy
         return [] if self.lacking and lossy and lossy >= self.clean_epoch else self._deferral.awaited()
 
@@ -686,7 +686,7 @@ class Recovery:
         return bool(new) or self._replaced()
 
     async def _settled(self) -> bool:
-        """What may differ since an end without warning is in step again; False: replaced before it was."""
+        """Waits for the resync of the objects that a crash may have left divergent. False if replaced meanwhile."""
         unsettled = self.standing.unsettled
         while unsettled.cautious and len(unsettled.oids) > len(unsettled.hopeless):
             await anyio.sleep(LIST_RETRY_S)

@@ -1,4 +1,4 @@
-"""Tells recovery which nodes the operator has removed, and has it look again for what it has waited for."""
+"""Passes the nodes that the operator has removed to recovery, which then retries the shards that awaited them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from sheepdog.daemon.state import OK, SheepState
 
 
 def nodes_removed(recovery: Recovery, state: SheepState, addresses: Iterable[str]) -> None:
-    """:param addresses: of all removed nodes."""
+    """:param addresses: those of all removed nodes."""
     standing = recovery.standing
     before, standing.removed_nodes = standing.removed_nodes, frozenset(addresses)
     if standing.removed_nodes - before and state.status is OK and recovery.status().unfinished:

@@ -1,4 +1,4 @@
-"""Marks stale what may have changed while this node was absent, before the node serves again."""
+"""Marks stale the shards that may have changed while this node was absent, before the node serves again."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Returning:
         self._all_stale = False
 
     def served(self) -> None:
-        """The node is a member again, and its shards may change."""
+        """Records that the node is a member again, so that its shards may change."""
         self.fresh = self._all_stale = False
 
     async def retire_all(self, epoch: int) -> None:

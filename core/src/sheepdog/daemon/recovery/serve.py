@@ -1,4 +1,4 @@
-"""What a sheep answers to others that recover: which version of a shard it has, and how far recovery came."""
+"""Answers recovering nodes: it sends this node's version of a shard, and its last clean epoch."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog.wire.without_zeros import pack
 
-ROOM_BYTES_MIN = 8 << 10  # in an answer without zeros there is a block at least
+ROOM_BYTES_MIN = 8 << 10  # so that a reply without zeros has room for at least one block
 
 Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on success), variant
 
 
 class VersionServer:
-    """Answers from the store and the notes of one sheep."""
+    """Answers from the store and the recovery state of one node."""
 
     def __init__(
         self,
@@ -41,19 +41,19 @@ class VersionServer:
         standing: Standing,
         busy: Callable[[], bool],
     ) -> None:
-        """:param busy: clients are at work here."""
+        """:param busy: returns whether clients are active on this node."""
         self._state = state
         self._shards = shards
         self._reader = reader
         self._standing = standing
         self._busy = busy
         self.served = 0
-        """Requests of other sheep that recover, so far."""
+        """The number of requests from recovering nodes so far."""
 
     def serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
-        """Another sheep recovers: our live version, else a set-aside one of the epoch it asks for, or newer.
+        """Sends the live shard, or else a stale version of the requested epoch or a later one.
 
-        The range that was asked for is answered, shorter at the end of the object, and which version it is.
+        The reply has the requested range, which the end of the object may shorten, and the epoch of the version.
         """
         shards = self._shards
         assert shards is not None, "asked of a sheep with a store"
@@ -75,7 +75,7 @@ class VersionServer:
             self._serve_read(key, epoch, offset, length, answer)
 
     def _serve_unread(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
-        """Of the live version we only say what it must be, if we know."""
+        """Sends the live shard from its file with a digest of its checksums, if possible. The asker verifies it."""
         shards = self._shards
         assert shards is not None, "asked of a sheep with a store"
         checked = shards.store.checksums
@@ -98,7 +98,7 @@ class VersionServer:
     def _serve_read(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         shards, reader = self._shards, self._reader
         assert shards is not None and reader is not None, "asked of a sheep with a store"
-        view = memoryview(new_buffer(length))  # only what is read into it is answered
+        view = memoryview(new_buffer(length))  # not zeroed; the reply has only the bytes that were read
 
         def work() -> tuple[memoryview, int, int, bool]:
             count, version = reader.read(key, epoch, view, offset)
@@ -117,7 +117,7 @@ class VersionServer:
                 answer(0, view[:count], variant)
 
         cached = None
-        with suppress(SheepdogError):  # a worker finds out what it is
+        with suppress(SheepdogError):  # the worker thread meets the same error, and reports it
             cached = shards.store.try_read_into(key, view, offset_bytes=offset)
         if cached is not None:
             done(0, (view, cached, LIVE, reader.vouched(key, LIVE, offset, cached)))
@@ -157,7 +157,7 @@ class VersionServer:
     def _serve_encoded(
         self, key: ShardKey, work: Callable[[], tuple[bytes | None, int, bool]], length: int, answer: Answer
     ) -> None:
-        """:param work: gives the body that the request's flag asks for, the version, and whether checksums vouch."""
+        """:param work: returns the body that the request's flag asks for, the version, and whether it is verified."""
         shards, reader = self._shards, self._reader
         assert shards is not None and reader is not None, "asked of a sheep with a store"
 
@@ -170,7 +170,7 @@ class VersionServer:
                 answer(result, None, b"")
                 return
             body, version, vouched, reserved = found
-            fits = body is None or len(body) <= length  # otherwise the asker takes the flag for unknown
+            fits = body is None or len(body) <= length  # otherwise the asker treats the flag as unsupported
             variant = self._variant(key, version, vouched=vouched, reserved=reserved, as_asked=fits)
             answer(Result.NO_OBJ if body is None else 0, body if fits else b"", variant)
 
@@ -191,7 +191,7 @@ class VersionServer:
         return VERSION.pack(version, lossy, removed, doubted, self._busy(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
-        """RECOVERY_POINT: result, variant and body of the answer, which tells the last epochs gathered."""
+        """Answers RECOVERY_POINT with the last clean epochs. Returns the result, the variant and the body."""
         progress = self._standing.progress
         if progress.ctime != self._state.ctime:
             return Result.NO_OBJ, b"", b""

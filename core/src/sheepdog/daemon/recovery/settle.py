@@ -1,15 +1,15 @@
-"""Brings the shards of one object in step; runs at its primary, alone in the object's lane, so no change is under way.
+"""Resyncs and rebuilds the shards of one object. It runs on the primary, alone in the object's write queue.
 
-Replicated objects: the primary's copy is compared with the others by digest and the blocks that differ are copied
-to them. Erasure-coded objects: missing strips are computed from enough others; of an object that may be unsettled all
-strips are read, and parity that does not belong to the data is computed anew. The data strips as they are count: what
-was acknowledged is in all of them. Whole strips are read only if ``patching`` cannot do with single blocks.
+For a replicated object, the primary compares its replica with the others by digest, and sends them the blocks that
+differ. For an erasure-coded object, it computes the missing shards from enough others. If that object is possibly
+divergent, it reads all shards, and recomputes any parity that does not match the data. The data shards count as they
+are, because they have every acknowledged write. It reads whole shards only if ``patching`` cannot work by block.
 
-Strips are mended here and nowhere else. If each holder computed its own from what the others have at the moment, it
-would mix strips from before and after a change.
+Erasure-coded shards are rebuilt only here. If each node computed its own from the current shards of the others, it
+could mix shards from before and after a write.
 
-Whatever is changed is changed under the ring that the settling began with. A later epoch may have another primary,
-which orders changes of its own, and other holders: what reached former ones under its number would stay there.
+A resync changes shards only while the ring that it began with is current. A later epoch may have another primary, which
+orders its own writes, and other replica nodes. A change sent to the former nodes in that epoch would stay there.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives on
 
 
 class Mender:
-    """Settles objects whose primary is this sheep."""
+    """Resyncs and rebuilds the objects of which this node is the primary."""
 
     def __init__(
         self,
@@ -92,10 +92,10 @@ class Mender:
         self.patcher = patcher
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
-        self.looks: Looks | None = None  # how copies are compared by their checksums
+        self.looks: Looks | None = None  # verifies the replicas against their checksums
 
     def settle(self, oid: int, done: Done) -> None:
-        """Every holder has the same version. For a caller that is alone in the object's lane."""
+        """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
         self._spawn(self._run, oid, done)
 
     async def _run(self, oid: int, done: Done) -> None:
@@ -130,7 +130,7 @@ class Mender:
             self._standing.mended(oid)
         return result
 
-    # ---- copies
+    # ---- replicas
 
     async def _settle_copies(self, oid: int, placement: Placement) -> int:
         key = ShardKey(oid, REPLICA)
@@ -139,7 +139,7 @@ class Mender:
         if not await self._executor.run(lambda: store.exists(key)):
             result = await self._missing.fetched(oid, REPLICA)
             if result == Result.NO_OBJ:
-                # Nobody has it: it was removed, or its creation never completed.
+                # No node has the object: it was removed, or its creation never completed.
                 self._standing.unsettled.settled(oid)
                 return 0
             if result:
@@ -149,7 +149,7 @@ class Mender:
         digests = await each({node: partial(self._finder.digest, node, oid) for node in placement.others})
 
         def compare() -> list[NodeId]:
-            """Who has another content than we, or none."""
+            """The nodes whose replica differs from ours, or is missing."""
             kinds = {theirs is not None and bool(theirs.without_zeros) for theirs in digests.values()}
             ours = {without_zeros: digest(store, key, without_zeros=without_zeros) for without_zeros in kinds}
             return [
@@ -179,17 +179,17 @@ class Mender:
                 return 0
             content, reserved = await self._executor.run(lambda: (read(), store.reserved(key)))
         except ObjectNotFound:
-            return Result.NETWORK_ERROR  # a disk went just now: again
+            return Result.NETWORK_ERROR  # a disk was just lost, so the caller retries
         push = partial(self.push_copy, key=key, content=content, placement=placement, reserved=reserved)
         return _first_error(await each({node: partial(push, node) for node in others}))
 
     async def _better(self, oid: int, placement: Placement) -> tuple[NodeId, ...]:
-        """Holders of a more trustworthy copy than ours, if ours has no checksums.
+        """The nodes with a more trustworthy replica than ours, if ours has no checksums.
 
-        Each copy has everything that was acknowledged, but ours may also have been damaged on its disk. A copy with
-        checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces:
-        an interrupted push can leave the same incomplete copy on the other holders. Ours also wins if we have refused
-        a change for lack of room, because clients have been reading ours since.
+        Each replica has all acknowledged writes, but ours may also have been damaged on its disk. A replica with
+        checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces, because
+        an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
+        refused a write for lack of space, because clients have been reading ours since.
         """
         if self.looks is None or oid in self._standing.unsettled.refused:
             return ()
@@ -203,7 +203,7 @@ class Mender:
         return right
 
     async def _replace_own(self, key: ShardKey, placement: Placement, sources: Sequence[NodeId]) -> int:
-        """Our copy becomes that of the first source that has a good one."""
+        """Replaces the local replica with that of the first source that has an intact one."""
         for node in sources:
             answer = await self.read_copy(node, key, placement)
             if answer.content is not None:
@@ -218,7 +218,7 @@ class Mender:
         return await self._finder.ask(node, key, placement, self._state.epoch, base=base)
 
     async def store_own(self, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool) -> int:
-        """Our shard is replaced, unless the ring has changed: another primary may have written to it since."""
+        """Replaces the local shard, unless the ring has changed: another primary may have written to it since."""
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
         size = placement.object_bytes if placement.identical else placement.shard_bytes
@@ -228,12 +228,12 @@ class Mender:
     async def push_copy(
         self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
     ) -> int:
-        """``node`` has this copy. If it has a similar one, it gets only the blocks that differ.
+        """Copies this replica to ``node``. If that has a similar one, it gets only the blocks that differ.
 
-        :param mark: should we die half-way, the object is to be settled by our own copy; for a copy that is not ours
-            that would be wrong.
+        :param mark: marks the object, so that an interrupted push leads to a resync from the local replica. That would
+            be wrong if ``content`` is not the local replica.
         """
-        if mark:  # until the last piece is there, here and in the notes on disk
+        if mark:  # until the resync has finished, in memory and on disk
             self._standing.unsettled.oids[key.oid] = None
         view = memoryview(content)
         theirs = await self._hashes(node, key, len(view), placement)
@@ -251,7 +251,7 @@ class Mender:
         return 0
 
     async def _hashes(self, node: NodeId, key: ShardKey, size: int, placement: Placement) -> Answer | None:
-        """What ``node`` says of the blocks of its live replica; ``None`` if there is none to compare."""
+        """The block hashes of the live replica on ``node``; ``None`` if there is none to compare."""
         if not differences.worth_comparing(size) or placement.ring is not self._state.ring:
             return None
         try:
@@ -291,10 +291,10 @@ class Mender:
         )  # fmt: skip
         return (await self._finder.request(node, change)).result
 
-    # ---- strips
+    # ---- erasure-coded shards
 
     def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
-        """Reads an erasure-coded object from wherever its shards are. For a caller that is alone in its queue."""
+        """Reads an erasure-coded object from wherever its shards are. The caller must be alone in its write queue."""
         self._spawn(self._decode, oid, offset, length, done)
 
     async def _decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
@@ -328,8 +328,8 @@ class Mender:
         if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.holders):
             return 0
         if placement.ring is not self._state.ring:
-            return Result.OLD_NODE_VER  # another primary may have a change under way, which must not be decided
-        # Shards from before and after a change that died half-way do not fit together.
+            return Result.OLD_NODE_VER  # another primary may have a write in flight, which we must not resolve
+        # Shards from before and after an interrupted write do not fit together.
         result = await self._wanted.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
         if result:
             return result
@@ -374,7 +374,7 @@ class Mender:
             parts, reserved = found.parts, reserved or found.reserved
 
         def compute() -> dict[int, Buffer]:
-            """The strips that are missing or wrong."""
+            """The shards that are missing or wrong."""
             wanted: dict[int, Buffer] = {}
             for index in range(len(placement.holders)):
                 if index in live and not marked:
@@ -389,9 +389,9 @@ class Mender:
         return _first_error(await each({index: partial(push, index, strip) for index, strip in wanted.items()}))
 
     async def _ask_holders(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Answer]:
-        """What the present holders say of their live strips, by strip index.
+        """Asks the current replica nodes for their live shards, and returns the answers by shard index.
 
-        :raises TransportError: one does not answer.
+        :raises TransportError: a node does not answer.
         """
         present, ask = {node.id for node in self._state.ring.storage}, partial(self._finder.ask, length=length)
         holders = ((index, node) for index, node in enumerate(placement.holders) if node in present)
@@ -404,7 +404,7 @@ class Mender:
         return answers
 
     async def push_patch(self, oid: int, index: int, base: int, patch: bytes, placement: Placement) -> int:
-        """The node of that shard has it, made of that base."""
+        """Has the node of that shard create it from that base and the patch."""
         key, node = ShardKey(oid, index), placement.holders[index]
         if node != self._state.me.id:
             return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, patch, placement, base=base)
@@ -413,7 +413,7 @@ class Mender:
         return await result_of(self._batcher, partial(self._keep.patch, key, base, patch, size=placement.shard_bytes))
 
     async def push_strip(self, oid: int, index: int, strip: Buffer, placement: Placement, *, reserved: bool) -> int:
-        """The holder of that strip has it."""
+        """Stores the erasure-coded shard on its node."""
         key = ShardKey(oid, index)
         node = placement.holders[index]
         logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)

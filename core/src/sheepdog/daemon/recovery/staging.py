@@ -5,8 +5,8 @@ the switch. Replicas and erasure-coded shards have different keys, so both forms
 which shards are staged: recovery keeps those, and treats any other shard of the wrong form as stale.
 
 The leader (the module ``moves``) polls each member with the command ``stage``, which starts a *pass* over the local
-objects of some vids. For each, the member asks the new holders whether they have their shards (``staged``), and sends
-the missing ones (``stage-shard``). A pass counts only if the epoch stays and this member has no cause to recover.
+objects of some vids. For each, the member asks the new replica nodes whether they have their shards (``staged``), and
+sends the missing ones (``stage-shard``). A pass counts only if the epoch stays and this member has no cause to recover.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from sheepdog.wire.results import Result, error_for
 
 logger = logging.getLogger(__name__)
 
-BATCH = 128  # objects that one question to a holder is about
+BATCH = 128  # objects in one request to a replica node
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ class _Run:
 
 
 class Staging:
-    """Both the sending and the receiving side, on a sheep with a store."""
+    """Sends and receives staged shards, on a node that has a store."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Staging:
         return abandoned
 
     def switched(self, token: str) -> None:
-        """The staged shards of that move are ordinary ones now."""
+        """Turns the staged shards of that move into ordinary ones."""
         self._staged.pop(token, None)
         self._runs.pop(token, None)
 
@@ -204,7 +204,7 @@ class Staging:
             )  # fmt: skip
             await (self.receive(shard) if node == self._state.me.id else ask_member(self._peers, node, shard))
 
-    # ---- as a new holder
+    # ---- as a new replica node
 
     async def lacking(self, command: commands.Staged) -> Fields:
         staged, store = self._staged.get(self._token(command), {}), self._keep.shards.store

@@ -1,4 +1,4 @@
-"""Where the recovery of one sheep stands. ``Recovery`` writes it; whoever finds, mends or answers reads it."""
+"""Holds the state that the parts of recovery share. ``Recovery`` updates it, and the other parts read it."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ RETRY_S = 1.0
 
 
 class Standing:
-    """What all parts of recovery must know, of the present epoch and of those before."""
+    """The shared state of one node's recovery, for the current epoch and the earlier ones."""
 
     def __init__(self, state: SheepState, notes: Notes, *, wildcard: bool) -> None:
-        """:param wildcard: the newest version that any member has is taken, in doubt too."""
+        """:param wildcard: accepts the newest version on any member, even if it is doubtful."""
         self._state = state
         self.notes = notes
-        self.progress = Progress()  # that of the notes, once it is known to be about this cluster
+        self.progress = Progress()  # becomes ``notes.progress`` once that is known to belong to this cluster
         self.wildcard = wildcard
         self.removed_nodes = frozenset[str]()
-        """The addresses of the nodes that the operator has removed. Nobody waits for what only they have."""
+        """The addresses of the nodes that the operator has removed. Recovery does not wait for their shards."""
         self.generation = 0
-        """Changes when what is fetched may not belong here any more."""
+        """Grows whenever a shard that is being fetched may no longer belong here."""
         self.unsettled = Unsettled(notes)
-        self._mended: set[int] = set()  # objects whose strips are whole in the present epoch
+        self._mended: set[int] = set()  # objects that were resynced in ``_mended_epoch``
         self._mended_epoch = 0
 
     async def save(self, executor: Executor) -> None:
-        """The progress is on stable storage. Waits for as long as the disk refuses it."""
+        """Makes the progress durable, and retries for as long as the disk refuses it."""
         failure = ""
         while True:
             try:
@@ -47,22 +47,22 @@ class Standing:
             await anyio.sleep(RETRY_S)
 
     def removed_in(self, oid: int) -> int:
-        """The epoch that the object was removed in, 0 for none that is remembered."""
+        """The epoch in which the object was removed, or 0 if no removal is recorded."""
         return self.notes.removed.get(oid, 0)
 
     def removed_here(self, oid: int) -> bool:
-        """The object was removed from here in this epoch."""
+        """Whether the object was removed from this node in the current epoch."""
         return self.removed_in(oid) >= self._state.epoch
 
     def mended(self, oid: int) -> None:
-        """All shards of the object are where they belong."""
+        """Records that all nodes of the object have their shards in the current epoch."""
         if self._mended_epoch != self._state.epoch:
             self._mended_epoch = self._state.epoch
             self._mended = set()
         self._mended.add(oid)
 
     def must_mend(self, oid: int) -> bool:
-        """Whether strips of the object may be missing or out of step, so that it is to be mended before a change."""
+        """Whether shards of the object may be missing or divergent, so that a write must resync it first."""
         epoch = self._state.epoch
         if oid in self.unsettled.oids:
             return True

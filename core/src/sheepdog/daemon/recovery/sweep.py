@@ -1,24 +1,25 @@
-"""Removes what deleted volumes left behind.
+"""Removes the orphaned objects of deleted volumes.
 
-A reference that is given up is dropped once or not at all (``references``): when a holder had no space for the map
-write that gave it up, when the sheep that was to drop it was killed, or when an epoch began at that moment, the object
-stays although no map names it any more. So when everybody has recovered, and some time after a volume was deleted, each
-sheep that has objects of deleted volumes looks whether any living volume names them. It is not left to their primaries:
-a creation that was refused may have reached the other holders only, and recovery brings nobody such objects.
+A reference count is decremented at most once (``references``). The decrement is lost if a replica node has no space for
+the block map write that drops the reference, if the responsible node is killed, or if an epoch begins at that moment.
+The object then stays although no block map references it. So when an epoch becomes clean, and shortly after a deletion,
+each node checks whether any existing volume references its objects of deleted volumes. This is not left to the
+primaries, because a refused creation may have reached only the other replica nodes, and recovery does not copy such
+objects.
 
-Nothing that is in use goes, and nothing that was made again meanwhile:
+These rules protect objects that are in use, or were created again:
 
-* Only objects of deleted volumes are looked at. Nobody makes objects of such a volume, whose number is not given out
-  again. (With recycling it is. There each sheep forgets a whole family at once, and nothing is swept.)
-* Only volumes that were made while this sheep was a member. Of older ones there may be descendants of which nobody
-  knows, because all holders of their inodes are away; when those return, what they name must still be there.
-* A deleted volume is one of which all sheep say so, and whose inode was wiped at every holder that has it.
-* Its objects can be named by its descendants alone. All copies of the map of each of them are read, also those that a
-  change under way has not reached, because any of them may be the one that lasts. A copy that cannot be read may name
-  the object.
-* A map gets the name of an object only when its volume is made, as a child of one that has it already. The child is
-  known to all sheep before its map is filled (``vdi.PREPARE``). So if no descendant was added while the maps were read,
-  each of them was read after all that could have been copied from it.
+* The sweep considers only objects of deleted volumes. No node creates such objects, and the vid is not given out again.
+  (A cluster that reuses vids removes whole families at once, and does not sweep.)
+* It considers only volumes that were created while this node was a member. An older one may have unknown descendants,
+  whose inodes are all on absent nodes. When those return, the objects that they reference must still exist.
+* A volume counts as deleted if the cluster's volume table says so, and every replica of its inode is a tombstone.
+* Only its descendants can reference its objects. The sweep reads all replicas of their block maps, even those that a
+  write in flight has not reached, because any of them may be the one that lasts. A replica that cannot be read may
+  reference the object.
+* A block map gains such a reference only when its volume is created, from a parent that already has it. All nodes know
+  the child before its map is filled (``vdi.PREPARE``). So if no descendant was added while the maps were read, no
+  reference can have been copied to a map that the sweep has missed.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-DELAY_S = 3.0  # several deletions that follow each other cause one look
+DELAY_S = 3.0  # so that several deletions in a row cause one sweep
 
 
 class Sweeper:
-    """Of the objects that one sheep has."""
+    """Sweeps the objects of one node."""
 
     def __init__(
         self,
@@ -71,7 +72,7 @@ class Sweeper:
         batcher: Batcher,
         spawn: Callable[..., None],
     ) -> None:
-        """:param whole: whether everybody has everything in the present epoch."""
+        """:param whole: returns whether the current epoch is clean."""
         self._whole = whole
         self._wanted = wanted
         self._finder = finder
@@ -86,7 +87,7 @@ class Sweeper:
         self._running = False
 
     def soon(self) -> None:
-        """There may be something to sweep."""
+        """Schedules a sweep."""
         self._due = True
         if not self._running:
             self._running = True
@@ -98,7 +99,7 @@ class Sweeper:
                 await anyio.sleep(DELAY_S)
                 self._due = False
                 try:
-                    # While something is recovered this waits: then there is cause again.
+                    # No sweep runs during a recovery, whose end schedules another one.
                     if self._whole():
                         await self.sweep()
                 except StoreDeviceError as error:
@@ -109,17 +110,17 @@ class Sweeper:
             self._running = False
 
     async def sweep(self) -> int:
-        """What deleted volumes left here is gone, here and elsewhere; returns how many objects went.
+        """Removes the orphans that this node has from all their nodes, and returns their number.
 
-        What cannot be found out about a volume leaves its objects for another time.
+        If the state of a volume cannot be determined, its objects stay until the next sweep.
 
-        :raises StoreError: what is stored here cannot be listed.
+        :raises StoreError: the local objects cannot be listed.
         """
         state = self._state
         epoch = state.epoch
         if state.flags & ClusterFlag.RECYCLE_VID:
             return 0
-        # What is still giving back what it held causes another look when that is over.
+        # A deletion that is still releasing its objects schedules another sweep when it ends.
         deleted = {vid for vid in state.vdis.born if self._deleted(vid) and vid not in state.vdis.going}
         if not deleted:
             return 0
@@ -168,14 +169,14 @@ class Sweeper:
         return results.count(0)
 
     async def _wiped(self, vid: int) -> bool:
-        """Every copy of the inode is that of a deleted volume: one that a crash damaged looks the same."""
+        """Whether every replica of the inode is a tombstone. A single one that a crash has damaged looks the same."""
         copies = await self._copies(inode_oid(vid), 0, FIELDS_BYTES)
         return bool(copies) and all(InodeHeader.unpack(copy).is_deleted for copy in copies)
 
     async def _leave_named(self, candidates: dict[int, set[int]]) -> None:
-        """What a living volume names, or may name, is no candidate any more."""
+        """Drops the candidates that an existing volume references, or may reference."""
         heirs: dict[int, list[int]] = {}
-        of: dict[int, list[int]] = {}  # a living volume -> those of the deleted ones that it descends from
+        of: dict[int, list[int]] = {}  # for each existing volume, its deleted ancestors
         for vid in candidates:
             await checkpoint()  # there may be many, of large families
             heirs[vid] = self._wanted.heirs(vid)
@@ -201,12 +202,12 @@ class Sweeper:
         for vid in sorted(candidates):
             await checkpoint()
             if self._wanted.heirs(vid) != heirs[vid]:
-                del candidates[vid]  # the maps that were read are not all: another time
+                del candidates[vid]  # some map was not read, so the next sweep retries
 
     async def _maps(self, vid: int, index_max: int) -> list[memoryview]:
-        """All copies of the map, with at least so many entries as there are up to ``index_max``.
+        """All replicas of the block map, each with at least the entries up to ``index_max``.
 
-        :raises ObjectNotFound: there is none, though there should be.
+        :raises ObjectNotFound: the inode should exist, but has no replica.
         """
         length = MAP_ENTRY_BYTES * min(index_max + 1, MAP_ENTRIES)
         copies = await self._copies(inode_oid(vid), MAP_OFFSET, length)
@@ -215,9 +216,9 @@ class Sweeper:
         return [memoryview(bytes(copy).ljust(length, b"\0")).cast("I") for copy in copies]
 
     async def _copies(self, oid: int, offset: int, length: int) -> list[Buffer]:
-        """These bytes of all live copies.
+        """This range of each live replica.
 
-        :raises SheepdogError: a holder does not say what it has.
+        :raises SheepdogError: a replica node does not return it.
         """
         found: list[Buffer] = []
         store = self._shards.store
@@ -247,5 +248,5 @@ class Sweeper:
 
 
 def _index(oid: int) -> int:
-    """The map entry that says whether the object is in use; of those that no map names, the first."""
+    """The index of the map entry that would reference the object, or 0 for a kind that no map references."""
     return index_of(oid) if is_data(oid) or is_ledger(oid) else 0

@@ -28,7 +28,7 @@ ANSWER_S = 5.0
 RETRY_S = 0.02
 
 Ask: TypeAlias = Callable[[NodeId, Fields], Awaitable[Fields]]
-"""Puts a question about summaries to a node. One of an older release refuses it with INVALID_PARMS."""
+"""Sends a node a question of the command for summaries. An older release refuses it with INVALID_PARMS."""
 
 
 async def changed_in_absence(

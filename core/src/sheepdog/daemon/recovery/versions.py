@@ -1,4 +1,4 @@
-"""Which versions of its shards a sheep has: the live one, and those that were set aside."""
+"""Indexes and reads the versions that this node has of its shards: the live one, and the stale ones."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from sheepdog.wire.without_zeros import HEAD_BYTES, PIECE_HEAD_BYTES, Held
 
 T = TypeVar("T")
 
-LIVE = 0xFFFFFFFF  # in place of the epoch of a set-aside version
-# Variant of an answer: epoch of the version (0: none), Progress.lossy, epoch of a removal, whether no checksums vouch,
-# whether the node that answers has clients at work, whether the shard is reserved, and what the question's flag says
-# (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
+LIVE = 0xFFFFFFFF  # in place of the epoch of a stale version
+# The variant of a reply: the epoch of the version (0 for none), ``Progress.lossy``, the epoch of a removal, whether the
+# data is unverified, whether the node has active clients, whether the shard is reserved, and a value that depends on
+# the request's flag (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
 VERSION = Struct("<4xIIIIHHI")
-SUSPECT = 2  # for "no checksums vouch", after a read of no bytes: the live shard is among ``Shards.suspects``
+SUSPECT = 2  # in the field "unverified", after a read of no bytes: the live shard is among ``Shards.suspects``
 
 
 class StaleIndex:
-    """Which set-aside versions this sheep has: a directory scan for every question would take too long.
+    """An index of this node's stale versions, because a directory scan for every request would take too long.
 
-    Used from worker threads.
+    Worker threads use it.
     """
 
     def __init__(self, store: Callable[[], ObjectStore]) -> None:
         """:param store: the store in use."""
         self._store = store
         self._lock = threading.Lock()
-        self._moving = threading.Lock()  # held while something is set aside, and while all of it is purged
+        self._moving = threading.Lock()  # held while a shard is marked stale, and during a purge
         self._epochs: dict[ShardKey, set[int]] | None = None
         self.edition = 0
         """Grows with each change."""
@@ -51,7 +51,7 @@ class StaleIndex:
             return max(self._all().get(key, ()), default=0)
 
     def oids(self) -> set[int]:
-        """All objects that have a version."""
+        """All objects that have a stale version."""
         with self._lock:
             return {key.oid for key in self._all()}
 
@@ -79,7 +79,7 @@ class StaleIndex:
         return self._epochs
 
     def retire(self, key: ShardKey, epoch: int) -> None:
-        """The live shard is set aside; nobody finds it missing in between. A missing one is none of our business."""
+        """Marks the live shard stale, if it exists. A concurrent reader always finds one of the two versions."""
         with self._moving:
             if not self._add(key, epoch) and not self._store().exists(key):
                 return  # it was marked stale under that epoch before, and that version stays
@@ -93,7 +93,7 @@ class StaleIndex:
                     if not epochs:
                         self._all().pop(key, None)
             else:
-                self._add(key, epoch)  # the index may have been read anew meanwhile
+                self._add(key, epoch)  # the index may have been reloaded meanwhile
 
     def _add(self, key: ShardKey, epoch: int) -> bool:
         """Returns whether that version is new in the index."""
@@ -107,7 +107,7 @@ class StaleIndex:
     def purge(self, due: Callable[[], bool], kept: Set[int] = frozenset()) -> None:
         """Deletes all stale versions but those of the objects in ``kept``, if ``due()``.
 
-        What a newer epoch marks stale waits until this is over.
+        A newer epoch cannot mark shards stale until this is over.
         """
         if kept:
             self.drop(due, self.oids() - kept)
@@ -132,7 +132,7 @@ class StaleIndex:
             return len(gone)
 
     def forget(self) -> None:
-        """The disks changed: the next question looks."""
+        """Drops the index after a change of disks. The next lookup scans the store."""
         with self._lock:
             self._epochs = None
             self.resets += 1
@@ -146,9 +146,10 @@ class VersionReader:
         self._index = index
 
     def read(self, key: ShardKey, epoch: int, view: memoryview, offset: int) -> tuple[int, int]:
-        """(bytes read, epoch of the version): the live shard, else the newest version not older than ``epoch``.
+        """Reads the live shard, or else the newest stale version that is not older than ``epoch``.
 
-        With nothing to give, the count is -1 and the epoch that of the newest older version, 0 for none.
+        Returns the byte count and the epoch of the version. If there is no such version, the count is -1, and the epoch
+        is that of the newest older version, or 0.
         """
         store = self._store()
 
@@ -161,7 +162,7 @@ class VersionReader:
         return -1 if count is None else count, version
 
     def read_held(self, key: ShardKey, epoch: int, offset: int, length: int) -> tuple[Held | None, int]:
-        """As ``read``, without zeros: from ``offset`` on as much as fits into an answer of ``length`` bytes."""
+        """As ``read``, without zeros: as much from ``offset`` on as fits into a reply of ``length`` bytes."""
         return self._of_version(key, epoch, lambda version: self._held(key, version, offset, length))
 
     def read_hashes(self, key: ShardKey, epoch: int, *, verified: bool) -> tuple[bytes | None, int]:
@@ -174,7 +175,7 @@ class VersionReader:
         return self._of_version(key, epoch, partial(printer.of_shard, self._store(), key))
 
     def reserved(self, key: ShardKey, version: int) -> bool:
-        """Whether the version has all its space in a thin store."""
+        """Whether the version's space is preallocated in a thin store."""
         return self._store().reserved(key, epoch=None if version == LIVE else version)
 
     def _held(self, key: ShardKey, epoch: int | None, offset: int, length: int) -> Held:
@@ -194,9 +195,9 @@ class VersionReader:
         return Held(size, size, pieces)
 
     def _of_version(self, key: ShardKey, epoch: int, look: Callable[[int | None], T]) -> tuple[T | None, int]:
-        """What ``look(None)`` says of the live shard, else ``look(newest)`` of the newest version that counts."""
+        """Calls ``look(None)`` for the live shard, or else ``look(newest)`` for a recent enough stale version."""
         store = self._store()
-        for _ in range(3):  # a shard that is set aside between two looks is found by the next
+        for _ in range(3):  # the next round finds a shard that was marked stale between two lookups
             try:
                 return look(None), LIVE
             except ObjectNotFound:
@@ -213,6 +214,6 @@ class VersionReader:
         raise StoreBusy(f"oid={key.oid:016x} is being moved")
 
     def vouched(self, key: ShardKey, version: int, offset: int, count: int) -> bool:
-        """Whether checksums say that what was read is what was stored; asked right after it was."""
+        """Whether checksums have verified the range. The caller asks right after it has read it."""
         epoch = None if version == LIVE else version
         return self._store().vouched(key, offset_bytes=offset, length_bytes=count, epoch=epoch)

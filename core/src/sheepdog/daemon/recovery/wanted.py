@@ -1,4 +1,4 @@
-"""Which objects some volume still uses. Old versions of what was given up must not come back to life."""
+"""Finds out which objects a volume still uses, so that recovery does not revive old versions of released objects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.overlays import owner_of
 from sheepdog.wire.results import Result
 
-STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hyper volume
+STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hypervolume
 
 
 class Wanted:
@@ -34,14 +34,14 @@ class Wanted:
         self.gateway = gateway
 
     def deleted(self, vid: int) -> bool:
-        """The volume is known to be deleted."""
+        """Whether the volume is known to be deleted."""
         state = self._state.vdis.get(vid)
         return state is not None and state.deleted
 
     def heirless(self, oid: int) -> bool:
-        """A data object or ledger of a deleted volume without living descendants. Reads nothing.
+        """Whether it is a data object or ledger of a deleted volume without existing descendants. Reads nothing.
 
-        A node that was away while the volume was deleted still has such objects: nobody wants them back.
+        A node that was absent during the deletion still has such objects, which must not be recovered.
         """
         if not (is_data(oid) or is_ledger(oid)):
             return False
@@ -49,25 +49,26 @@ class Wanted:
         return self.deleted(vid) and not self._state.vdis.may_live_on(vid)
 
     def heirs(self, vid: int) -> list[int]:
-        """The live volumes that may name data objects of ``vid``: itself, then what descends from it.
+        """The existing volumes that may reference data objects of ``vid``: itself, and then its descendants.
 
-        Where a line of descent breaks off, relationship cannot be ruled out.
+        A volume whose line of descent is incomplete counts as a descendant.
         """
         return list(self._state.vdis.living(vid))
 
     async def again(self, oid: int, version: int) -> bool:
-        """Whether what was found may be live again: it was not removed since, and some volume uses it or may.
+        """Whether a found version may be live again: the object was not removed since, and a volume may use it.
 
-        :param version: the epoch that it was found in, ``LIVE`` for a live shard.
+        :param version: the epoch of that version, or ``LIVE`` for a live shard.
         """
         if self._standing.removed_in(oid) >= min(version, self._state.epoch):
             return False
         return version == LIVE or self.may_be_new(oid, version) or await self.referenced(oid)
 
     def may_be_new(self, oid: int, version: int) -> bool:
-        """An object is made first and named then: that the map lacks it does not say that it was given up.
+        """Whether the object may be so new that the block map does not reference it yet.
 
-        Nor need it: removals since the epoch that was gathered last are noted, and the search has asked for them.
+        An object is created before its map entry. The map is not needed to rule out a removal, because nodes record the
+        removals since the last clean epoch, and the search has asked for them.
         """
         volume = self._state.vdis.get(vid_of(oid))
         writable = volume is not None and not volume.snapshot and not volume.deleted
@@ -81,10 +82,10 @@ class Wanted:
         """Whether any live volume uses this object; True when that cannot be ruled out."""
         vid = vid_of(oid)
         if self._state.vdis.get(vid) is None:
-            # With recycling, a volume that nobody knows was reclaimed.
+            # If the cluster reuses vids, an unknown volume was reclaimed.
             return not self._state.flags & ClusterFlag.RECYCLE_VID
         if is_inode(oid):
-            return True  # that of a deleted volume keeps its number taken
+            return True  # a tombstone keeps its vid in use
         if is_attribute(oid) and self.deleted(vid):  # its vid is the hash of a name, which may still be in use
             return any(vdi_hash(name) == vid for name in {one.name for one in self._state.vdis.states()} if name)
         if not is_data(oid):
@@ -100,7 +101,7 @@ class Wanted:
         return False
 
     async def named(self, oid: int) -> bool:
-        """Whether an object certainly should exist: the inode of a volume that is not deleted, or in the map of one.
+        """Whether the object certainly should exist: it is the inode of an existing volume, or in the map of one.
 
         :raises RequestError: a map cannot be read now.
         """
@@ -118,22 +119,22 @@ class Wanted:
                     return True
             except RequestError as error:
                 if error.result == Result.NO_OBJ and heir in self._state.vdis.half_done:
-                    continue  # it is being made on top of another heir, and will name what that one names
+                    continue  # it is being created from another descendant, and will have the same references
                 if error.result == Result.NO_OBJ:
-                    # Of the volume, not of this object: nobody may take the object for removed.
+                    # It is the inode that is missing. The caller must not conclude that this object was removed.
                     raise RequestError(str(error), result=Result.EIO) from error
                 raise
             self._leave_out(heir, past)
         return False
 
     def _leave_out(self, heir: int, past: set[int]) -> None:
-        """``heir`` does not name an object. The map of a snapshot stays as it is, and its children began with it."""
+        """Skips the children of a snapshot that does not reference the object, since they began with its fixed map."""
         state = self._state.vdis.get(heir)
         if state is not None and state.snapshot:
             past.add(heir)
 
     async def _names(self, volume: int, oid: int, *, hyper: bool = True) -> bool:
-        """Whether the map of ``volume`` has this object; ``hyper`` of a hyper volume, whose tree is not searched."""
+        """Whether the map of ``volume`` has this object. For a hypervolume it returns ``hyper`` without a search."""
         if any(await self._read(inode_oid(volume), STORE_POLICY_OFFSET, 1)):
             return hyper
         entry = await self._read(inode_oid(volume), MAP_OFFSET + 4 * index_of(oid), 4)

@@ -22,7 +22,7 @@ from sheepdog.model.ring import Ring
 
 @dataclass(eq=False)
 class Source:
-    """One directory, and what the others say about it."""
+    """One directory, and its age relative to the others."""
 
     node: StoppedNode
     id: NodeId | None
@@ -33,9 +33,9 @@ class Source:
     dated: bool = True
     """If not, it may be older or newer than any other one."""
     old_copy: bool = False
-    """Its host has stored changes since."""
+    """Its host has stored later changes than it has."""
     current: bool = False
-    """It is of the last epoch, and nothing shows that it is older than another one."""
+    """It belongs to the last epoch, and nothing shows that it is older than another one."""
 
     @property
     def valid_through(self) -> int:
@@ -96,7 +96,7 @@ class Ages:
             self.remarks.append(f"{node.base} is an old copy: its host has stored later writes")
 
     def ring(self, epoch: int) -> Ring | None:
-        """As the newest directory that has logged the epoch tells it; ``None`` if none has."""
+        """The ring from the newest directory that has logged the epoch; ``None`` if none has."""
         if epoch not in self._rings:
             records = (_record(one.node, epoch) for one in self.sources if one.dated and one.node.epoch >= epoch)
             record = next(filter(None, records), None)
@@ -113,7 +113,7 @@ class Ages:
         return any(one.marks is None or oid in one.marks for one in self.sources if one.current)
 
     def last_state(self) -> Verdict:
-        """Any later epoch has begun with a member of the last one that these directories know."""
+        """Whether a later epoch can be ruled out. It would have begun with a member of the last known one."""
         ring, current = self.ring(self.epoch), [one for one in self.sources if one.current]
         if ring is None:
             return Verdict("they do not say which hosts were members at the end", likely=False)

@@ -99,7 +99,7 @@ class Chooser:
         if version.stale is not None:  # one that became stale within the node's last epoch has missed a part of it
             return min(version.stale, source.node.epoch - 1, source.valid_through)
         if source.node.host is not None and source.progress.retired:
-            # The node has not lived to mark stale what these epochs have taken from it.
+            # The node stopped before it marked stale the shards that these epochs exclude.
             for epoch, lowered in source.progress.unchecked(source.node.epoch + 1):
                 ring = self._ages.ring(epoch)
                 if ring is None or placement is None or not _belongs(source, key, placement, ring, lowered):
@@ -123,7 +123,7 @@ class Chooser:
         return reached if len(found.parts) >= need and not found.doubtful else None
 
     def _lossy(self, node: NodeId, its: Sequence[Held]) -> int:
-        """Up to this epoch, it proves nothing that the node lacks a newer version than these."""
+        """The last epoch for which the node's lack of a newer version than ``its`` proves nothing."""
         epoch = self._ages.epoch
         source = next((one for one in self._ages.sources if one.id == node and one.current), None)
         if source is None or source.node.problems or source.node.host is None or source.node.host.incomplete:

@@ -28,7 +28,7 @@ class Merged(NamedTuple):
 
 
 def merge(versions: Sequence[Held], is_newest: Callable[[Held], bool], offset: int, length: int) -> Merged:
-    """Takes each block from the first version that has it best. What comes from an older one is doubtful."""
+    """Takes each block from the first version with the highest trust. Blocks of older versions are doubtful."""
     best, rivals = ShardContent.zeros(length, Trust.UNREADABLE), dict[int, list[bytearray]]()
     for held in versions:
         newest, undated = is_newest(held), not held.source.dated

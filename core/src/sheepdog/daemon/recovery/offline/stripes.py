@@ -51,7 +51,7 @@ class _Directories:
 
 
 def resolve(ages: Ages, oid: int, choice: Choice, need: int) -> Stripe:
-    """:param need: so many shards give the object."""
+    """Rolls back an incomplete last write. ``need`` is the number of shards that decode the object."""
     members: dict[NodeId, Source] = {}
     for source in ages.sources:
         if source.current and source.id is not None:
@@ -77,7 +77,7 @@ def resolve(ages: Ages, oid: int, choice: Choice, need: int) -> Stripe:
 
 
 def _rolled_back(held: Held, oid: int) -> Held | None:
-    """``None`` if its old content is gone."""
+    """The version before its last write; ``None`` if that content is gone."""
     record = held.source.node.strips.records.get(oid)
     if record is None or record.key != held.key:
         return held
@@ -94,7 +94,7 @@ def _has_shut_down(source: Source) -> bool:
 
 
 def _remembers(source: Source) -> bool:
-    """Whether its records reach up to its end. A node that stops in order drops them."""
+    """Whether its undo records cover the time up to its end. A node drops them when it stops cleanly."""
     return source.node.has_crashed and source.node.logs_intact and bool(source.node.strips.marks)
 
 

@@ -62,7 +62,7 @@ class Piece(NamedTuple):
 
 
 def present_one(candidates: Sequence[Volume]) -> Volume:
-    """Of the inodes that claim to be the same volume or snapshot, the one that is. They may be of different ages."""
+    """Chooses the current one among inodes that claim to be the same volume or snapshot. Their ages may differ."""
     best = max(candidates, key=lambda one: (one.certain, not one.unfinished, one.header.create_time, one.header.vdi_id))
     others = (one for one in candidates if one is not best and not one.unfinished)
     disputed = any(one.certain or one.header.create_time > best.header.create_time for one in others)
@@ -70,7 +70,7 @@ def present_one(candidates: Sequence[Volume]) -> Volume:
 
 
 class Gathered:
-    """The shards of several nodes of one cluster."""
+    """Reads volumes from the shards of several stopped nodes of one cluster."""
 
     def __init__(self, nodes: Sequence[StoppedNode], factories: Mapping[str, RedundancyFactory]) -> None:
         """:raises ConfigError: they belong to different clusters."""
@@ -173,7 +173,7 @@ class Gathered:
     # ---- objects
 
     def _state(self, vid: int) -> VdiState | None:
-        """What its row or its inode says of a vid. The row learns of a move first."""
+        """The state of a vid from its table row or its inode, whichever is newer. A move changes the row first."""
         if vid not in self._states:
             found = [self._rows[vid]] if vid in self._rows else []
             content = merge(self._chooser.unplaced(ShardKey(inode_oid(vid))), lambda _: False, 0, HEAD_BYTES).content
