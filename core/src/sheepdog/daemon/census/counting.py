@@ -29,18 +29,18 @@ from sheepdog.model.node import NodeId
 from sheepdog.model.policy import data_strips
 from sheepdog.model.ring import Ring
 
-LATE_S = 60.0  # after its object was created, a map entry may still be written for so long
-REST = 200  # times as long as it took to read the maps of all working volumes; then they are read again
+LATE_S = 60.0  # how long after the creation of an object its map entry may still be written
+REST = 200  # the pause between two reads of all working maps, as a multiple of their duration
 AT_ONCE = 128  # volumes whose maps are asked for together
 
 Kind = tuple[int, int, str]  # the number of shards, the policy byte and the disk class
 
 
 class Trouble(NamedTuple):
-    """Objects of a group. Each field includes the next one."""
+    """The objects of a group that have a fault, as bitmaps. Each field includes the next one."""
 
     incomplete: int
-    short: int  # of shards
+    short: int  # fewer shards than its redundancy demands
     unreadable: int
 
 
@@ -53,7 +53,7 @@ class Tally:
     trouble: dict[int, Trouble] = field(default_factory=dict)  # by group, also what is not confirmed yet
     owners: frozenset[int] = frozenset()  # the vids in the ids of its objects
     unconfirmed: bool = False  # there are findings that only this round has
-    suspects: set[int] = field(default_factory=set)  # the volumes whose maps may be outdated, by those findings
+    suspects: set[int] = field(default_factory=set)  # the volumes whose outdated maps may explain those findings
 
 
 @dataclass(eq=False, repr=False)
@@ -71,7 +71,7 @@ class Counting:
         self._stored = Stored(self._state, {}, {})
         self._view: object = None  # what all verdicts depend on
         self._schemes: dict[int, object] = {}  # by vid, what the verdicts of its groups depend on
-        self._edition: object = None  # changes when those may have
+        self._edition: object = None  # changes whenever ``_schemes`` may be outdated
         self._verdicts: dict[int, Verdict] = {}
         self._attributes: dict[int, set[int]] = {}  # the hash of a name -> groups
         self._recount: set[int] = set()  # the vids whose verdicts have changed
@@ -83,7 +83,7 @@ class Counting:
         """The result, by the root of each family."""
 
     async def take(self, nodes: list[NodeId]) -> None:
-        """``tallies`` shows what these members stored at some time during the call.
+        """Updates ``tallies`` to what these members stored at some time during the call.
 
         :raises SheepdogError: a member is too old, or has stopped answering.
         """
@@ -138,7 +138,7 @@ class Counting:
         return self._kind(vid), self._state.vdis.anchors.get(vid), self._state.vdis.placing.origins_of(vid)
 
     def _judge(self, group: int, unsure: bool) -> int:
-        """Returns the number of the group's objects, as a measure of the work."""
+        """Updates the group's verdict. Returns the number of its readable objects, as a measure of the work."""
         vid, before, verdict = vid_of_group(group), self._verdicts.get(group), self._stored.verdict(group)
         if verdict.readable or self._stored.objects(group):
             self._verdicts[group] = verdict
@@ -191,7 +191,10 @@ class Counting:
         return bool(known and (known.name or known.snap_id)) or inode_oid(vid) >> SHIFT in self._verdicts
 
     def _is_due(self, volume: Volume, reread: bool) -> bool:
-        """A map gains an entry only after an object with its vid was created. Losing one makes it a suspect."""
+        """Whether to read the map. It gains an entry only after an object with its vid was created.
+
+        A map that has lost an entry needs no rule here, because its volume becomes a suspect.
+        """
         snapshot = volume.vid in self._state.vdis.snapshots
         if volume.unread or volume.snapshot != snapshot or volume.vid in self._grown:
             return True
@@ -209,7 +212,7 @@ class Counting:
     # ---- the comparison, on a worker thread
 
     def _tally(self, family: Family, verdicts: Mapping[int, Verdict], before: Mapping[int, Trouble] | None) -> Tally:
-        """:param before: the trouble of the last round, without which none counts; ``None`` if all counts."""
+        """:param before: the faults of the last round, which must confirm a fault; with ``None`` all faults count."""
         referenced = family.referenced()
         unread = {inode_oid(vid) >> SHIFT for vid, volume in family.volumes.items() if volume.unread}
         trouble = dict(_trouble(referenced, verdicts, unread))
@@ -246,9 +249,9 @@ class Counting:
     # ---- other questions about the last census
 
     async def without(self, gone: Collection[NodeId]) -> dict[int, Tally]:
-        """The tallies as they would be if these members left. A family that they store nothing of is not counted again.
+        """The tallies as they would be if these members left. Only the families that they store are counted again.
 
-        Only ``unreadable`` is exact: a group that has all its shards and can spare as many is not looked into.
+        Only ``unreadable`` is exact, because a group that has all its shards and can spare that many is skipped.
         """
         stored, verdicts = self._stored.without(gone), dict(self._verdicts)
         theirs = Counter(

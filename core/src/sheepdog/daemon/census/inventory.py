@@ -1,9 +1,9 @@
-"""The summary of the shards that one node stores, and the answers that the node gives to a census or a recovery.
+"""Keeps the summary of one node's shards, and answers the questions of a census or a recovery from it.
 
-The data path only notes which shards it may have created or removed. At a question, a worker thread looks those up
-in the store. A census gets the groups that have changed since its last answer. The node lists its whole store at
-the first question, after a change of its disks, and then for at most 1/``REST`` of the time, which finds the shards
-that have vanished without its doing.
+The data path only notes which shards it may have created or removed. When a question arrives, a worker thread looks
+those up in the store. A census gets the groups that have changed since its last answer. The node lists its whole store
+at the first question, after a change of its disks, and then for at most 1/``REST`` of the time, which finds the shards
+that were removed from outside.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, Inode
 
 logger = logging.getLogger(__name__)
 
-REST = 200  # times as long as the last listing of the whole store took
+REST = 200  # the pause between two listings of the whole store, as a multiple of their duration
 TOUCHED_MAX = 1 << 16  # shards; with more, the whole store is listed instead
 PAGE_GROUPS = 2048  # in one answer
 QUESTIONS_MAX = 256
-WAIT_S = 2.0  # for the store, before the answer says to ask again
-FIRST_BYTES = 8 << 10  # of an inode or a tree node, which tell how much there is to read
+WAIT_S = 2.0  # the longest wait for the store, before the answer says to ask again
+FIRST_BYTES = 8 << 10  # read first from an inode or a tree node, to learn how much there is to read
 
 _Table = dict[int, dict[tuple[int, int], int]]  # group -> (shard index, epoch) -> objects
 
@@ -126,7 +126,7 @@ class Inventory:
         self._begun += 1
         began, resets = self._clock.monotonic(), self._stale.resets
         touched = None if resets != self._resets or began >= self._list_at else self._touched
-        self._touched = set(self._shards.changing())  # a change under way is looked up again next time
+        self._touched = set(self._shards.changing())  # a change in flight is looked up again next time
         try:
             changed = await self._backend.use(partial(self._look, touched))
         except SheepdogError as error:

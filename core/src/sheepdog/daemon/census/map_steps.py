@@ -1,4 +1,4 @@
-"""Puts related volumes in a row, and reduces each block map to its difference from the one before."""
+"""Orders related volumes, and reduces each block map to its difference from the previous one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The questions that the counting node asks the members: for their inventories, and for block maps."""
+"""Asks the members for their inventories and for block maps, on behalf of the counting node."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Members:
     """Keeps a copy of the inventory of each member that answers."""
 
     def __init__(self, ask: Ask, asker: str) -> None:
-        """:param asker: tells the questions of this object from those of others."""
+        """:param asker: distinguishes the questions of this object from those of others."""
         self._ask = ask
         self._numbers = (f"{asker} {number}" for number in count())
         self.inventories: dict[NodeId, NodeInventory] = {}
@@ -46,7 +46,7 @@ class Members:
         self._prefetched: dict[int, bytes] = {}
 
     def begin(self, nodes: Sequence[NodeId]) -> None:
-        """A census of these members begins."""
+        """Begins a census of these members."""
         self.silent = set()
         for node in [node for node in self.inventories if node not in nodes]:
             self._forget(node)
@@ -57,9 +57,9 @@ class Members:
         self.changed.update(self.inventories.pop(node).groups)
 
     async def pull(self) -> None:
-        """The inventories are at least as new as this call. A member that does not answer is left out from now on.
+        """Brings the inventories up to date. A member that does not answer is left out for the rest of the census.
 
-        :raises OldMember: a member keeps none.
+        :raises OldMember: a member keeps no inventory.
         """
         await each({node: partial(self._pull, node) for node in self.inventories})
 
@@ -99,7 +99,7 @@ class Members:
         return None
 
     async def prefetch(self, stored: Stored, oids: Iterable[int]) -> None:
-        """Reads the small ones of the inodes, with one question to each member, for the next calls of ``read``."""
+        """Reads the small inodes among ``oids``, with one question to each member, for the next calls of ``read``."""
         self._prefetched = {}
         wanted: dict[NodeId, list[int]] = {}
         for oid in oids:

@@ -1,8 +1,8 @@
-"""The objects that the volumes and snapshots of one family refer to.
+"""Tracks the objects that the volumes and snapshots of one family refer to.
 
 A thousand snapshots of a large volume have hundreds of millions of map entries, but few that differ. So the snapshots
-of a family form a row, in which each map is kept only as its difference from the one before (``map_steps``). A count
-for each snapshot is then a running sum. Working volumes change, so they stay outside of that row.
+of a family form a chain, in which each map is kept only as its difference from the previous one (``map_steps``). A
+count for each snapshot is then a running sum. Working volumes change, so they stay outside of that chain.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ INLINE_BYTES_MAX = 4096  # of maps that are compared on the event loop
 T = TypeVar("T")
 K = TypeVar("K", bound=Hashable)
 Read = Callable[[int], Awaitable[bytes | None]]  # as ``Members.read``
-Weigh = Callable[[int, int], Iterable[tuple[K, int]]]  # a group and some of its objects -> what they add to which count
+Weigh = Callable[[int, int], Iterable[tuple[K, int]]]  # a group and some of its objects -> pairs of counter and amount
 
 
 class _Step(NamedTuple):
@@ -67,14 +67,14 @@ class Family:
         """Whether any references have changed. The caller resets it."""
 
     def set_members(self, vids: Sequence[int]) -> None:
-        """The family has these living volumes and snapshots, in this order."""
+        """Sets the family's existing volumes and snapshots, in this order."""
         if list(self.volumes) != vids:
             self.volumes = {vid: self.volumes.get(vid) or Volume(vid, others=_inode(vid)) for vid in vids}
             self.changed = True
 
     async def update(self, due: Container[int], snapshots: Container[int], read: Read, now: float) -> None:
-        """Reads the maps that are due, and those of the snapshots whose predecessor in the row has changed."""
-        before, before_entries = Volume(0), b""  # the last snapshot of the row, and its map if that is at hand
+        """Reads the maps that are due, and those of the snapshots whose predecessor in the chain has changed."""
+        before, before_entries = Volume(0), b""  # the last snapshot of the chain, and its map if that was read
         for volume in self.volumes.values():
             if volume.step is not None and volume.step.base not in (b"", before.digest):
                 volume.step, volume.digest, volume.read_at, self.changed = None, b"", float("-inf"), True
@@ -95,7 +95,7 @@ class Family:
                 before, before_entries = volume, entries or b""
 
     async def _read(self, volume: Volume, read: Read) -> bytes | None:
-        """Returns the flat map of the volume, if it has one that can be read, and notes all else of its inode."""
+        """Returns the volume's flat map, if it has a readable one, and records the inode's other references."""
         content = await read(inode_oid(volume.vid))
         known = volume.unread, volume.others, volume.mapped
         entries = None
@@ -131,7 +131,7 @@ class Family:
         return [oid for _, oid in root.items()], mapped
 
     async def _follow(self, volume: Volume, entries: bytes) -> None:
-        """A working volume has this map now."""
+        """Updates the references of a working volume to this map."""
 
         def work() -> tuple[Bitmaps, bytes]:
             before, mapped = zlib.decompress(volume.entries) if volume.entries else b"", dict(volume.mapped)
@@ -189,7 +189,7 @@ def _flat_map(content: bytes) -> bytes:
 
 
 def _whole_node(content: bytes) -> bytes:
-    """With the zeros at its end."""
+    """The tree node, padded with the zeros that its sender has left out."""
     return content.ljust(btree.used_bytes_max(content), b"\0")
 
 
@@ -198,7 +198,7 @@ def _digest(entries: bytes) -> bytes:
 
 
 async def _entries_of(volume: Volume, read: Read) -> bytes:
-    """The map of a snapshot as it was when its step was made; empty if that cannot be had."""
+    """The map of a snapshot as it was when its step was computed; empty if that map cannot be read."""
     entries = _flat_map(await read(inode_oid(volume.vid)) or b"")
     return entries if _digest(entries) == volume.digest else b""
 

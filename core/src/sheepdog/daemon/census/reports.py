@@ -14,7 +14,7 @@ from sheepdog.toolkit.volume_info import decode_name
 
 
 class Report:
-    """Of one census. Volumes that were deleted since are left out.
+    """The report of one census. It leaves out the volumes that were deleted since.
 
     :param trashed: the former names of the volumes in the trash, by the names that they are stored under.
     """
@@ -28,7 +28,7 @@ class Report:
         }
 
     def summary(self, epoch: int, silent: Iterable[str]) -> Census:
-        """All but the single volumes."""
+        """The census without the list of single volumes."""
         troubled: dict[str, list[int]] = {}
         users: dict[Kind, list[int]] = {}
         widths = Counter[int]()

@@ -1,7 +1,7 @@
 """Serves CENSUS, and gives the other parts of a node the census of the cluster.
 
-The oldest member counts, and the others forward their questions to it. It also counts unasked, and has a member rebuild
-the shards that it lacks although it has finished recovery.
+The oldest member counts, and the others forward their questions to it. It also counts periodically, and starts a
+rebuild on a member that lacks shards although it has finished recovery.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ logger = logging.getLogger(__name__)
 WAIT_S = 10.0  # for a census; well below the time after which a peer closes a connection with an unanswered request
 TRANSIT_S = 2.0
 RETRY_S = 0.2
-REST = 10  # times as long as a census took, for which callers that need no fresh one get it again
-UNASKED_S = 30.0  # between two censuses that no caller has asked for
-REPAIR_S = 20.0  # for so long a member must have lacked shards, so that it is not told during a change
+REST = 10  # a census is reused for this multiple of its duration, unless the caller needs a fresh one
+UNASKED_S = 30.0  # between two periodic censuses
+REPAIR_S = 20.0  # how long a member must lack shards before a rebuild, so that no write in flight causes one
 REPAIR_S_MAX = 3600.0
 MAPS_MAX = 1024
 
@@ -63,7 +63,7 @@ class _Taken:
 
 @dataclass(eq=False, repr=False)
 class Censuses:
-    """The census as one node offers it.
+    """The census service of one node.
 
     :param _inventory: ``None`` on a gateway.
     """
@@ -80,7 +80,7 @@ class Censuses:
     def __post_init__(self) -> None:
         self._clock = self._services.clock
         self._counting: tuple[int, Counting] | None = None  # with the ctime of its cluster
-        self._turn = anyio.Lock()  # for the use of that
+        self._turn = anyio.Lock()  # guards ``_counting``
         self._last = _Taken(COUNTING)
         self._begun = 0
         self._running: anyio.Event | None = None
@@ -247,7 +247,7 @@ class Censuses:
 
     async def run(self) -> None:
         """Counts from time to time while this node is the oldest member, and starts rebuilds. Runs until cancelled."""
-        due: dict[NodeId, tuple[float, float]] = {}  # for each member that lacks shards: when it is told, and the pause
+        due: dict[NodeId, tuple[float, float]] = {}  # for each member that lacks shards: when to rebuild, and the pause
         pause_s = UNASKED_S
         while True:
             await anyio.sleep(pause_s)

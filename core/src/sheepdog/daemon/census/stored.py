@@ -33,7 +33,7 @@ Place = tuple[NodeId, int]  # a node and a shard index
 
 @dataclass(slots=True)
 class NodeInventory:
-    """What one member has told.
+    """The inventory that one member has reported.
 
     :param lossy: up to this epoch, its lack of a shard proves nothing.
     :param clean: the newest clean epoch that it knows.
@@ -57,7 +57,7 @@ class Verdict(NamedTuple):
 
 
 class _Found(NamedTuple):
-    """Of the objects of a group. Each map has the objects for each node and shard."""
+    """The search result for one group. Each map has a bitmap of objects for each node and shard index."""
 
     expected: dict[Place, int]
     placed: dict[Place, int]
@@ -72,7 +72,7 @@ def scheme_of(state: SheepState, vid: int) -> tuple[int, int]:
 
 
 class Stored:
-    """Judges groups by these inventories.
+    """Evaluates groups by these inventories.
 
     :param rings: by epoch, from the present one back to the last clean one.
     """
@@ -83,7 +83,7 @@ class Stored:
         self._rings = rings
 
     def without(self, gone: Collection[NodeId]) -> Stored:
-        """As if these members had left."""
+        """The same view without these members."""
         return Stored(self._state, {node: its for node, its in self._nodes.items() if node not in gone}, self._rings)
 
     def objects(self, group: int) -> int:
