@@ -1,6 +1,6 @@
-"""Compares what is stored with its checksums and with the other holders, and repairs what is wrong.
+"""Compares the stored shards with their checksums and with those on other nodes, and repairs what is wrong.
 
-From outside: ``scrub.Scrubber`` (a pass over everything), ``repair.Repairs`` (one object) and ``damage.DamageWatch``
-(the store's own files).
-May use ``recovery`` and the rooms below it, since a repair brings a good copy the same way.
+Other packages use ``scrub.Scrubber`` (a pass over everything), ``repair.Repairs`` (one object) and
+``damage.DamageWatch`` (the store's own files). This package may import ``recovery`` and the layers below it, because a
+repair copies an intact replica in the same way.
 """

@@ -1,8 +1,8 @@
 """Acts on damage to the files of a store that checks itself (``SelfChecking``).
 
-When a disk raises its alarm, the node has it repaired, records that it has lost shards, and starts recovery. What the
-store has kept aside is released when every object that a volume names is stored without it. The node reads the block
-maps for that, because an object whose replicas are all lost is in no node's list.
+When a disk raises its alarm, the node has it repaired, records that it has lost shards, and starts recovery. The store
+keeps the damaged files until every object that a volume references is stored without them. The node reads the block
+maps to find that out, because an object whose replicas are all lost is in no node's list.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ from sheepdog.model.store_health import COPY_ON_WRITE
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0  # at the alarms that threads have raised without a request
+LOOK_S = 1.0  # between two polls for alarms that threads have raised outside of a request
 AGAIN_S = 600.0  # until volumes that lack objects are read again, unless a recovery or a deletion comes first
-AT_ONCE = 256  # objects that are placed without a break
+AT_ONCE = 256  # objects that are placed without yielding
 NAMED_MAX = 5  # reasons and volumes in a health report
 
 
 @dataclass(eq=False, repr=False)
 class DamageWatch:
-    """Of one sheep. ``run`` is its background task.
+    """Watches the store of one node for damage. ``run`` is its background task.
 
-    :param _corrupt: what the start has found. It is reported when the node serves.
+    :param _corrupt: the corrupt shards that were found at startup. They are reported when the node serves.
     """
 
     _state: SheepState
@@ -71,11 +71,11 @@ class DamageWatch:
 
     @property
     def is_unassessed(self) -> bool:
-        """Damage was found, and its shards are neither hidden nor reported as corrupt yet."""
+        """Whether damage was found, and its shards are neither hidden nor reported as corrupt yet."""
         return bool(self._corrupt) or (self._integrity is not None and self._integrity.alarmed)
 
     def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
-        """For ``model.store_health``."""
+        """The facts from which ``model.store_health`` makes its report."""
         integrity = self._integrity
         if integrity is None:
             return {}
@@ -91,13 +91,13 @@ class DamageWatch:
         return facts | {"store_damage": disks, "store_lacks": list(islice({one.name: 0 for one in known}, NAMED_MAX))}
 
     async def verify(self, *, again: bool = True) -> None:
-        """Has all metadata of the store read and verified. What is damaged is repaired afterwards."""
+        """Has the store read and verify all its metadata. ``run`` then repairs any damage."""
         if (integrity := self._integrity) is not None:
             await self._guarded(partial(self._executor.run, partial(integrity.verify, again=again)))
             self._wake.set()
 
     async def run(self, repairing: Callable[[], bool]) -> None:
-        """Until cancelled.
+        """Repairs damage until cancelled.
 
         :param repairing: says whether the scrub has corrupt shards to repair.
         """
@@ -131,7 +131,7 @@ class DamageWatch:
                 if integrity.has_lost:
                     await self._recovery.data_lost(state.epoch)
                     self._to_recover = True
-                integrity.resume()  # no await until recovery knows
+                integrity.resume()  # no await until recovery knows of the loss
         if state.serving and self._shards is not None:
             if self._to_recover:
                 self._to_recover = False
@@ -140,7 +140,7 @@ class DamageWatch:
             for error in corrupt:
                 self._shards.corrupt(error)
 
-    # ---- what is kept aside
+    # ---- releasing the damaged files
 
     async def _release_all(self, repairing: Callable[[], bool]) -> None:
         while True:
@@ -180,7 +180,7 @@ class DamageWatch:
         return any(vid in deleted for vid in self._lacking) or self._clock.monotonic() - when_s > self._pause_s
 
     async def _volumes_lacking(self) -> list[int]:
-        """The vids that name an object which would be lost without what the store keeps aside.
+        """The vids that reference an object which would be lost without the damaged files.
 
         :raises SheepdogError: a node does not answer, or the epoch has changed.
         """

@@ -1,4 +1,4 @@
-"""How far the scrub came, kept in ``scrub.state`` of the base directory. The original ignores the file."""
+"""Keeps the progress of the scrub in ``scrub.state`` of the base directory. The original ignores the file."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ STATE_FILE = "scrub.state"
 
 @dataclass(slots=True)
 class ScrubState:
-    """Of the last pass, or the one that runs. Times are seconds since 1970, 0 for never.
+    """The state of the running pass, or else of the last one. Times are seconds since 1970, and 0 means never.
 
-    :param ctime: of the cluster that this is about.
-    :param cursor: the last shard that was done, (0, 0) before the first; both are kept when a pass is stopped.
-    :param unrepairable: (oid, strip or -1, what is wrong), of this pass and from outside of passes.
+    :param ctime: of the cluster that this state belongs to.
+    :param cursor: the last shard that was verified, or (0, 0) before the first. A stopped pass keeps it.
+    :param unrepairable: (oid, shard index or -1, reason) of such shards, whether a pass or a read has found them.
     :param corrupt: the same for the shards that await their repair.
     """
 
@@ -56,7 +56,7 @@ class ScrubState:
 
 
 class ScrubNotes:
-    """Keeps the state over restarts; without a base directory only as long as this value."""
+    """Keeps the state across restarts, or in memory only if there is no base directory."""
 
     def __init__(self, base: str | None = None) -> None:
         self._path = os.path.join(base, STATE_FILE) if base is not None else None
@@ -70,10 +70,10 @@ class ScrubNotes:
                 if all(type(value) is type(blank[name]) for name, value in known.items()):
                     self.state = ScrubState(**known).checked()
             except (OSError, ValueError, TypeError, RecursionError):
-                pass  # none yet, or damaged: the next pass begins at the front
+                pass  # the file is absent or damaged, so the next pass starts from the beginning
 
     def save(self) -> None:
-        """May block."""
+        """Writes the file, and logs a failure. May block."""
         if self._path is None:
             return
         temporary = f"{self._path}.tmp"

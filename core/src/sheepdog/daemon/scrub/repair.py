@@ -1,12 +1,12 @@
-"""Compares the shards of an object and repairs those that are wrong: for the scrub, and for ``dog vdi check``.
+"""Compares the shards of an object and repairs those that are wrong, for the scrub and for ``dog vdi check``.
 
-Whoever compares from outside sees writes on their way as differences, so what it found is only a reason to look again.
-The object's primary looks. When all copies are there and of equal content, it needs nobody's attention for that.
-Otherwise it looks again alone in the object's lane, when no change is under way and none can begin.
+Writes in flight look like differences, so a first comparison is only a reason to check again. The object's primary
+compares. If all replicas exist and are equal, it has not delayed any write. Otherwise it compares again with exclusive
+use of the object's write queue.
 
-Which copy is right is decided by checksums where there are any, else by majority; which strip, by checksums and by
-whether they fit together (``verdicts``). A shard that is known to be wrong is never copied anywhere, and when no right
-one can be told, nothing is changed.
+Checksums decide which replica is right, or else the majority does. For erasure-coded shards, checksums and their
+consistency decide (``verdicts``). A shard that is known to be wrong is never copied, and if no right one can be
+determined, nothing is changed.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _LOOK = Struct("<B20s")
 
 @dataclass(eq=False, repr=False)
 class Repairs:
-    """Compares and repairs, as holder and as primary."""
+    """Compares and repairs objects, both as a replica node and as the primary."""
 
     _state: SheepState
     _primary: Primary
@@ -74,17 +74,17 @@ class Repairs:
     def __post_init__(self) -> None:
         if self._recovery.mender is not None:
             self._recovery.mender.looks = self._looks
-        # Sheep wait for each other here, so these tasks must not wait for those that wait for them.
+        # Nodes wait for each other in these tasks, so a limit on their number could deadlock.
         self._dispatcher.task(REPAIR, self._serve_repair, unlimited=True)
         self._dispatcher.task(COMPARE, self._serve_compare, unlimited=True)
         self._dispatcher.task(INSPECT, self._serve_inspect, unlimited=True)
 
-    # ---- one copy, as dog's check wants it
+    # ---- one replica, for ``dog vdi check``
 
     async def repair(self, oid: int) -> Response:
-        """The copy held here is the right one. The answer's variant says when nothing had to be done.
+        """Repairs the local replica. The variant of the reply says whether that was needless.
 
-        :raises SheepdogError: nobody knows which is right, or somebody did not answer; nothing was changed.
+        :raises SheepdogError: the right replica is unknown, or a node did not answer; nothing was changed.
         """
         placement = self._placer.placement(oid)
         if not placement.local:
@@ -122,12 +122,12 @@ class Repairs:
             await self._copy_best(oid, placement, looks, best, target)
         return Response()
 
-    # ---- all shards, as the scrub wants it
+    # ---- all shards, for the scrub
 
     async def compare(self, oid: int) -> Outcome:
-        """All shards of the object were compared, by its primary, and repaired as far as possible.
+        """Has the primary compare all shards of the object, and repair them as far as possible.
 
-        :raises SheepdogError: not now; somebody did not answer, or changes are being settled.
+        :raises SheepdogError: a node did not answer, or a resync is running; the caller retries later.
         """
         placement = self._placer.placement(oid)
         if placement.here:
@@ -172,7 +172,7 @@ class Repairs:
         return Outcome(len(damaged_at), len(damaged_at), False)
 
     async def _accept_all(self, oid: int, placement: Placement, looks: Mapping[NodeId, Look], digest: bytes) -> None:
-        """The copies that are right get checksums where they had none."""
+        """Has the right replicas compute new checksums, where theirs are missing or wrong."""
         for node, look in looks.items():
             if look.verdict in (Verdict.UNKNOWN, Verdict.CORRUPT) and look.digest == digest:
                 await self._accept(node, ShardKey(oid, REPLICA), placement, digest)
@@ -188,15 +188,15 @@ class Repairs:
         await self._copy(oid, placement, source, target, best)
         logger.info("oid=%016x was repaired on node=%s from node=%s", oid, target.text, source.text)
 
-    # ---- looking
+    # ---- inspection
 
     async def _looks(self, oid: int, placement: Placement) -> dict[NodeId, Look]:
-        """What each holder has, in their order.
+        """The verdict and the digest of each replica node's shard, in their order.
 
-        :raises SheepdogError: one does not answer.
+        :raises SheepdogError: a node does not answer.
         """
         found: dict[NodeId, Look] = {}
-        # One after the other: a comparison is nothing that anybody waits for.
+        # One node after the other, because no client waits for a comparison.
         for index, node in enumerate(placement.holders):
             key = ShardKey(oid, REPLICA if placement.identical else index)
             if node == self._state.me.id:
@@ -216,7 +216,7 @@ class Repairs:
         )  # fmt: skip
 
     async def inspect(self, key: ShardKey) -> Look:
-        """What this sheep has."""
+        """The verdict and the digest of the local shard."""
         assert self._shards is not None, "asked of a sheep with a store"
         store = self._shards.store
         require_checked(self._shards, key)
@@ -256,7 +256,7 @@ class Repairs:
         return Response(variant=_LOOK.pack(look.verdict, look.digest))
 
     async def _accept(self, node: NodeId, key: ShardKey, placement: Placement, digest: bytes) -> None:
-        """The shard there is right if that is its digest; one that has changed meanwhile is left alone."""
+        """Has ``node`` accept its shard as right if it has that digest. One that has changed meanwhile stays as is."""
         if node == self._state.me.id:
             await self._accept_own(key, digest)
             return
@@ -287,7 +287,7 @@ class Repairs:
         if result:
             raise RequestError(f"oid={oid:016x} cannot be repaired on node {target.text}", result=result)
 
-    # ---- strips
+    # ---- erasure-coded shards
 
     async def _compare_strips(self, oid: int, placement: Placement) -> Outcome:
         recovery, looks = self._recovery, await self._looks(oid, placement)
@@ -297,7 +297,7 @@ class Repairs:
         if verified and not await mender.patcher.disagree(oid, placement):
             return Outcome()
         async with self._alone(oid, placement):
-            # Strips from before and after a change that died half-way do not fit together.
+            # Shards from before and after an interrupted write do not fit together.
             result = await self._striped.undo.resolved(oid, placement.scheme.shards_to_read)
             if result:
                 raise RequestError(f"oid={oid:016x} cannot be compared now", result=result)
@@ -336,13 +336,13 @@ class Repairs:
             self._primary.unsettled.settled(oid)
         return Outcome(len(wrong), len(wrong), False)
 
-    # ---- order
+    # ---- the write queue
 
     @asynccontextmanager
     async def _alone(self, oid: int, placement: Placement) -> AsyncIterator[None]:
-        """Inside, no change of the object is under way. Cancelled while it waits, the lane is passed on at once.
+        """Gives exclusive use of the object's write queue. A cancelled waiter passes its turn on at once.
 
-        :raises RequestError: an epoch began meanwhile, so others may be its holders now.
+        :raises RequestError: an epoch has begun meanwhile, so the object may have other replica nodes.
         """
         entered = anyio.Event()
         held: list[Done] = []
@@ -370,7 +370,7 @@ class Repairs:
 
 
 def _agree(looks: Mapping[NodeId, Look]) -> bool:
-    """All are there, none is known to be wrong, and they are equal."""
+    """Whether all replicas exist and are equal, and none is known to be wrong."""
     return len({look.digest for look in looks.values()}) == 1 and all(
         look.verdict in (Verdict.RIGHT, Verdict.UNKNOWN) for look in looks.values()
     )

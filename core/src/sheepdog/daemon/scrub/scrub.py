@@ -1,16 +1,16 @@
-"""The scrub: reads everything that this sheep stores, slowly, and has repaired what is wrong.
+"""The scrub slowly reads everything that this node stores, and has the damaged shards repaired.
 
-A pass goes through all shards in order. What has checksums is compared with them, here alone. What has none is compared
-with the other holders' by the object's primary, and gets checksums if they agree (``repair``). Where anything reads a
-corrupt shard, a client for example, it is handed to the same repair at once, pass or no pass. In a thin cluster the
-primary also compares the checksums of the replicas, which finds one that has missed a write.
+A pass visits all shards in order. The node verifies a shard that has checksums by itself. For one that has none, the
+object's primary compares the shards of all replica nodes, which get checksums if they agree (``repair``). If any other
+read finds a corrupt shard, the same repair starts at once, even outside a pass. In a thin cluster the primary also
+compares the checksums of the replicas, which finds one that has missed a write.
 
-A pass keeps to a rate, waits while requests are under way (for a while), and stands still during recovery. How far it
-came is noted (``notes``), so a restarted sheep goes on where it was.
+A pass keeps to a rate, waits for a limited time while requests are in flight, and pauses during recovery. It saves its
+position (``notes``), so that a restarted node resumes there.
 
-After ``kill -9`` or a power loss the shards that had just changed have no checksums. If all holders end like that, no
-copy is known, and one that goes bad counts as much as any other. So a sheep that has started compares these soon, and
-does not leave them to the next pass (``_catch_up``).
+After ``kill -9`` or a power loss, the shards that had just changed have no checksums. If that happens to all replica
+nodes, no replica is verified, and one that gets corrupted counts as much as any other. So a node compares these shards
+soon after its start, and does not leave them to the next pass (``_catch_up``).
 """
 
 from __future__ import annotations
@@ -52,24 +52,24 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-UPKEEP_S = 30.0  # a shard that did not change for one to two of these has its checksums written down
-FIRST_S = 600.0  # after its start a sheep that never scrubbed begins, so that old stores get checksums soon
-CATCH_UP_S = 60.0  # after its start a sheep compares what has no checksums, or after a tenth of a shorter interval
+UPKEEP_S = 30.0  # a shard that is idle for one to two of these periods has its checksums saved
+FIRST_S = 600.0  # the earliest pass after a start; short, so that old stores get checksums soon
+CATCH_UP_S = 60.0  # from the start until shards without checksums are compared; at most a tenth of the interval
 PART_BYTES = 1 << 20
-BUSY_S = 0.01  # while clients wait: looked at again after so long,
-BUSY_MAX = 20  # so many times for each part, which leaves 5 MB/s in the worst case
-RETRY_S = 1.0  # of a repair that cannot be made now; doubled each time
+BUSY_S = 0.01  # the pause while requests are in flight
+BUSY_MAX = 20  # the most pauses for one part, which leaves 5 MB/s in the worst case
+RETRY_S = 1.0  # until a deferred repair is retried; doubled each time
 RETRY_MAX_S = 60.0
 SAVE_S = 60.0
 LOOKED_UP_AT_ONCE = 64  # first reads and writes of other shards wait meanwhile
-LIST_MAX = 1000  # unrepairable shards that are named
+LIST_MAX = 1000  # the most unrepairable shards that are listed
 
 COMMAND = Struct("<II")  # of a SCRUB request: what to do, MB/s (0: as configured)
 STATUS, START, STOP = 0, 1, 2
 
 
 class _Keys:
-    """Kept for days: numbers, of which a million take 9 MB, and not keys, which take 150."""
+    """A compact list of keys, which a pass keeps for days. A million take 9 MB, instead of 150 MB as objects."""
 
     def __init__(self) -> None:
         self._oids, self._indexes = array("Q"), array("b")
@@ -82,14 +82,14 @@ class _Keys:
 
     def add(self, key: ShardKey) -> None:
         self._oids.append(key.oid)
-        self._indexes.append(min(key.index, 127))  # no object has so many strips; they belong nowhere
+        self._indexes.append(min(key.index, 127))  # no valid shard has a higher index
 
 
 @dataclass(eq=False, repr=False)
 class Scrubber:
-    """The scrub of one sheep.
+    """The scrub of one node.
 
-    :param _announce: told of each corrupt shard: oid, strip or -1, what is wrong.
+    :param _announce: is called for each corrupt shard, with the oid, the shard index or -1, and the reason.
     """
 
     _config: ScrubConfig
@@ -117,7 +117,7 @@ class Scrubber:
         self._reclaiming = False
         self._crowded = anyio.Event()
         self._unknown = 0  # shards without checksums that are still to be compared after the start
-        self._told: set[tuple[ShardKey, int]] = set()  # versions set aside of which was said that they are corrupt
+        self._told: set[tuple[ShardKey, int]] = set()  # stale versions that were reported as corrupt
         self._due = 0.0  # by clock.time()
         self._saved_at = 0.0
         self._debt_s = 0.0
@@ -129,7 +129,7 @@ class Scrubber:
             self._state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
-        """Members that came may have what is right."""
+        """Retries the unrepairable shards after a membership change, because a new member may have intact ones."""
         if self._state.ring is not self._ring:
             self._ring = self._state.ring
             for oid, index, reason in self._notes.state.unrepairable:
@@ -144,10 +144,10 @@ class Scrubber:
             return set(keys)
         return set(keys) & {*self._queue, *(ShardKey(oid, index) for oid, index, _ in unrepairable)}
 
-    # ---- what others call
+    # ---- for other parts of the node
 
     def found(self, error: ShardCorrupt) -> None:
-        """A corrupt shard was met. Called on the event loop."""
+        """Reports a corrupt shard, and queues it for repair. Called on the event loop."""
         key = ShardKey(error.oid, error.index)
         if error.epoch is None:
             if key in self._queue or self._listed(key) is not None:
@@ -161,18 +161,18 @@ class Scrubber:
         logger.error("%s", error)
         self._announce(error.oid, error.index, error.reason)
         self._notes.state.found += 1
-        if error.epoch is None:  # what was set aside is only not used
+        if error.epoch is None:  # a corrupt stale version is not repaired, only never used
             self._queue[key] = error.reason
             self._queued.set()
 
     def start(self, rate_bytes: int = 0) -> None:
-        """A pass runs: a new one, or the one that was interrupted goes on. One that runs takes the new rate."""
+        """Starts a pass, or resumes an interrupted one. A running pass takes the new rate."""
         self._rate = rate_bytes or self._config.rate_bytes
         self._stop_asked = False
         self._start_asked.set()
 
     def stop(self) -> None:
-        """No pass runs. ``start`` goes on where it was."""
+        """Stops the running pass. ``start`` resumes it."""
         self._stop_asked = True
 
     def status(self) -> dict[str, Any]:  # Any: a CBOR map
@@ -198,7 +198,7 @@ class Scrubber:
         }
 
     async def serve(self, request: Request) -> Response:
-        """SCRUB."""
+        """Answers a SCRUB request."""
         if self._shards is None:
             return Response(Result.NO_SUPPORT)
         command, rate = COMMAND.unpack_from((request.variant or b"").ljust(COMMAND.size, b"\0"))
@@ -213,7 +213,7 @@ class Scrubber:
     # ---- the tasks
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Runs the passes, the repairs and the store's upkeep until cancelled."""
         if self._shards is None:
             return
         now = self._clock.time()
@@ -223,7 +223,7 @@ class Scrubber:
             self._due = now + FIRST_S
         else:
             self._due = max(now + FIRST_S, last + self._config.interval_s)
-        # All sheep of a cluster are often started together; they need not read together.
+        # The nodes of a cluster are often started together, and should not all read at the same time.
         self._due += self._random.random() * 0.1 * (self._due - now)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._damage.run, lambda: bool(self._queue or self._notes.state.unrepairable))
@@ -246,7 +246,7 @@ class Scrubber:
         return max(1.0, self._due - now)
 
     def tick(self) -> None:
-        """Called from a timer. The disks rest from the end of one step of a reclaim until the next call."""
+        """Starts the next step of a reclaim. A timer calls it, so the disks rest between two steps."""
         if self._shards is None:
             return
         store = self._shards.store
@@ -276,13 +276,13 @@ class Scrubber:
                 logger.warning("checksums cannot be written: %s", error)
             self._crowded, due = anyio.Event(), due if early else anyio.current_time() + UPKEEP_S
 
-    # ---- what has no checksums
+    # ---- shards without checksums
 
     async def _catch_up(self) -> None:
-        """Once after the start: compares what has no checksums with other holders. Stands still during a pass."""
+        """Compares the shards without checksums with those on other nodes, once. Pauses during a pass."""
         assert self._shards is not None
         store = self._shards.store
-        # Holders that started together do not ask for the same comparison at the same moment.
+        # The jitter keeps nodes that started together from asking for the same comparison at the same moment.
         await anyio.sleep(min(CATCH_UP_S, self._config.interval_s / 10) * (1 + 0.5 * self._random.random()))
 
         def look_up() -> _Keys:
@@ -367,7 +367,7 @@ class Scrubber:
         await self._executor.run(self._notes.save)
 
     async def _go_through(self, state: ScrubState) -> bool:
-        """False when it was stopped, or the cluster was formatted."""
+        """Verifies the shards after the cursor. Returns False if it was stopped, or the cluster was formatted."""
         shards = self._shards
         assert shards is not None
         store = shards.store
@@ -431,7 +431,7 @@ class Scrubber:
         store = self._shards.store
         placement = self._placer.placement(key.oid)
         if not placement.local or key.index != (REPLICA if placement.identical else placement.index):
-            return  # waits to be set aside
+            return  # recovery will mark it stale
         known = unknown = 0  # bytes that were read, with and without checksums
         try:
             for offset, length in await self._executor.run(partial(_parts, store, key)):
@@ -443,10 +443,10 @@ class Scrubber:
                 else:
                     unknown += part.count
             size = await self._executor.run(partial(store.size, key))
-            # What should be in the holes is known, too, or they are compared with the other holders'.
+            # The holes need checksums too. Otherwise the shard is compared with those on the other nodes.
             complete = not unknown and (known >= size or store.vouched(key, offset_bytes=0, length_bytes=size))
         except ShardCorrupt as error:
-            self._unlist(key)  # looked at anew
+            self._unlist(key)  # so that its repair is tried again
             self.found(error)
             return
         except ObjectNotFound:
@@ -461,7 +461,7 @@ class Scrubber:
             self._unlist(key)
             return
         state.bytes += unknown
-        await self._pace(size * len(placement.holders))  # all of them read it
+        await self._pace(size * len(placement.holders))  # each replica node reads it
         await self._compare(key, "part of it has no checksum, and it differs from the other replicas")
 
     async def _pace(self, count: int) -> None:
@@ -469,7 +469,7 @@ class Scrubber:
             if not self._stats.gateway.active and not self._stats.peer.active:
                 break
             await anyio.sleep(BUSY_S)
-        # Sleeping is not exact: what was slept too long is taken off the next time.
+        # A sleep may overrun, so the excess is deducted from the next one.
         self._debt_s += count / self._rate
         if self._debt_s > 0.005:
             began = self._clock.monotonic()
@@ -479,7 +479,7 @@ class Scrubber:
     # ---- repair
 
     async def _repair_all(self) -> None:
-        """Has repaired what is found, one after the other."""
+        """Has the queued shards repaired, one after the other."""
         delay_s = RETRY_S
         while self._queue and not self._state.serving:
             await anyio.sleep(RETRY_S)
@@ -502,12 +502,12 @@ class Scrubber:
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
 
     async def _save_queue(self) -> None:
-        """After a restart, only the next pass would find these shards again."""
+        """Saves the queue, because after a restart only the next pass would find these shards again."""
         self._notes.state.corrupt = [[*key, reason] for key, reason in islice(self._queue.items(), LIST_MAX)]
         await self._executor.run(self._notes.save)
 
     async def _compare(self, key: ShardKey, reason: str) -> bool:
-        """The object was compared among its holders; False: not now."""
+        """Has the object's shards compared and repaired. Returns False if that has to be retried."""
         try:
             outcome = await self._repairs.compare(key.oid)
         except StoreDeviceError as error:
@@ -521,7 +521,7 @@ class Scrubber:
         if key not in self._queue:
             state.found += outcome.damaged
             state.repaired += outcome.repaired
-        elif not outcome.undecided:  # maybe by the comparison of another holder
+        elif not outcome.undecided:  # the comparison for another node may have repaired it
             state.repaired += 1
         if outcome.undecided:
             if self._listed(key) is None:
@@ -542,7 +542,7 @@ class Scrubber:
 
 
 def _parts(store: ObjectStore, key: ShardKey) -> list[tuple[int, int]]:
-    """(offset, length) of what there is to read of the shard, in whole blocks: holes have nothing that could go bad."""
+    """The (offset, length) of the shard's stored parts, in whole blocks. Holes cannot be corrupted."""
     found: list[tuple[int, int]] = []
     at = 0
     for begin, length in store.extents(key):
