@@ -1,6 +1,5 @@
-"""The disks of this sheep: store in use, journal, log of small writes, checksums, base directory.
+"""The disks of this node: the local store with its journal, small-write log and checksums, and the base directory.
 
-From outside: ``backend.LocalBackend`` for the control plane, ``shards.Shards`` for the data path; a process opens its
-disks by ``opening.LocalStores``.
-May use ``requests`` (counters) and ``runtime``.
+The control plane uses ``backend.LocalBackend``, and the data path ``shards.Shards``. A process opens its disks with
+``opening.LocalStores``. This package may import ``requests`` (for counters) and ``runtime``.
 """

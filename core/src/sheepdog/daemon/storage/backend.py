@@ -1,4 +1,4 @@
-"""The storage of one sheep: the store in use, its directory, its disks and what happens when one of them fails."""
+"""Manages the storage of one node: its store, base directory and disks, and the response to a disk failure."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ MakeStore = Callable[[str], LocalStore]
 
 
 class LocalBackend:
-    """``interfaces.Backend``. A gateway has one too, without store and shards."""
+    """Implements ``interfaces.Backend``. A gateway has one too, without a store and shards."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class LocalBackend:
         self._state.disk_classes = {path: name for path, name in classes.items() if name and usable}
 
     async def switch(self, store_name: str) -> None:
-        """A store of that name is in use and holds nothing. A no-op on gateways.
+        """Replaces the store with an empty one of that name. Does nothing on a gateway.
 
         :raises RequestError: NO_STORE; nothing changed.
         """
@@ -129,10 +129,10 @@ class LocalBackend:
                 old.wipe()
                 return old
             try:
-                self._make_store(name).close()  # it can be had
+                self._make_store(name).close()  # proves that the plugin works before anything is erased
             except PluginError as error:
                 raise RequestError(str(error), result=Result.NO_STORE) from error
-            old.wipe()  # everything on the disks, also what the other store has just made there
+            old.wipe()  # erases the disks, including what the other store has just created there
             old.close()
             new = self._make_store(name)
             new.follow(self._state, self._state.disks_for)
@@ -149,7 +149,7 @@ class LocalBackend:
         self._set_classes(self._classes)
         if self.shards is not None:
             self.shards.replace(self.store)
-        self.disks_changed()  # another store knows nothing of disks that came or went since the start
+        self.disks_changed()  # the new store does not know of disks that were added or removed since the start
 
     def lacks_packs(self, store_name: str) -> bool:
         """See ``interfaces.Backend``."""
@@ -177,11 +177,11 @@ class LocalBackend:
             self.disks_changed()  # the disks may have several classes now
 
     async def use(self, work: Callable[[LocalStore], T]) -> T:
-        """``work(store)`` on a worker thread; again without the disk that failed in it, as long as one is left.
+        """Runs ``work(store)`` on a worker thread. If a disk fails, retries without it while another one is left.
 
-        It waits for the repair of a damaged disk. What it finds corrupt is reported.
+        It waits for the repair of a damaged disk, and reports a corrupt shard.
 
-        :raises StoreError: what ``work`` raised.
+        :raises StoreError: the error of ``work``.
         """
         while True:
             store = self._own_store()
@@ -200,9 +200,9 @@ class LocalBackend:
                 raise
 
     def device_failed(self, error: StoreDeviceError) -> bool:
-        """A disk gave an error: it is taken out; says whether another one is left.
+        """Removes a disk that has failed, and returns whether another one is left.
 
-        With the last disk the sheep leaves the cluster. Called on the event loop.
+        Without any disk, the node leaves the cluster. Called on the event loop.
         """
         store = self.store
         assert store is not None, "a gateway has no disks"
@@ -229,7 +229,7 @@ class LocalBackend:
         return False
 
     def expect(self, disks: Iterable[str]) -> None:
-        """Of the disks that the sheep was started with, those that are not in use count as failed."""
+        """Counts as failed those of the configured disks that are not in use."""
         used = {os.path.realpath(path) for path in self._paths}
         for path in disks:
             if os.path.realpath(path) not in used:
@@ -264,9 +264,9 @@ class LocalBackend:
             raise StoreError(f"{unrecorded[0]}; the disk is in use without that class") from unrecorded[0]
 
     async def unplug(self, path: str) -> None:
-        """The directory is not used any more. With the last one the sheep leaves.
+        """Stops using the disk. If it is the last one, the node leaves the cluster.
 
-        A disk that has failed is not reported any more.
+        A disk that has failed is no longer reported afterwards.
 
         :raises StoreError: nothing changed.
         """
@@ -288,7 +288,7 @@ class LocalBackend:
         store, shards = self._own_store(), self.shards
         assert shards is not None, "whoever has a store has shards"
         await self.executor.run(partial(store.drain_disk, path))
-        # A change that is under way may still put a shard on that disk, and has to end before recovery looks.
+        # A change in flight may still put a shard on that disk, and has to end before recovery lists the shards.
         ended = anyio.Event()
         shards.run_each(shards.changing(), _nothing, lambda *_: ended.set())
         await ended.wait()
@@ -301,7 +301,7 @@ class LocalBackend:
 
 
 def _nothing(*_: object) -> None:
-    """Nobody wants to know."""
+    """A callback that ignores its arguments."""
 
 
 def _without_slashes(path: str) -> str:

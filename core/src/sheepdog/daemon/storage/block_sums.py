@@ -1,6 +1,6 @@
-"""Checksums of blocks of 4 KiB: the low half of XXH3-64 of each, in arrays. 0 means "not known".
+"""Computes the checksums of 4 KiB blocks: the low half of each block's XXH3-64, in arrays. 0 means "unknown".
 
-Those of many blocks are made by an extension in C, where one could be compiled (core/native), else by xxhash.
+The C extension (core/native) computes those of many blocks at once. Without it, xxhash does.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ MASK: Final = 0xFFFFFFFF
 
 
 def sum_of(block: Buffer) -> int:
-    """Of one block, never 0."""
+    """The checksum of one block, which is never 0."""
     return xxh3_64_intdigest(block) & MASK or 1
 
 
 _ZERO_SUM = sum_of(bytes(BLOCK_BYTES))
 _SLICES: Final = tuple(slice(begin, begin + BLOCK_BYTES) for begin in range(0, PART_BYTES, BLOCK_BYTES))
-MANY: Final = 4  # blocks from which on ``sums_of`` is the quicker way
+MANY: Final = 4  # from this many blocks on, ``sums_of`` is faster
 
 
 def sums_of(blocks: memoryview) -> array[int]:
-    """Of whole blocks, without a step of the interpreter for each. May be 0, so not known, by chance."""
+    """The checksums of whole blocks, without Python code for each. One may be 0, and so unknown, by chance."""
     return sums_by_xxhash(blocks) if _in_c is None else array("I", _in_c(blocks))
 
 
@@ -56,12 +56,12 @@ def sums_by_xxhash(blocks: memoryview) -> array[int]:
 
 _PROBE: Final = memoryview(bytes(range(251)) * 33)[: 2 * BLOCK_BYTES]
 if _in_c is not None and sums_of(_PROBE) != sums_by_xxhash(_PROBE):
-    _in_c = None  # wrong sums would make all data look corrupt: no compiler is believed without a trial
+    _in_c = None  # a miscompiled extension would make all data look corrupt
 IN_C: Final = _in_c is not None  # the extension is used
 
 
 def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
-    """Of a shard of zeros but for ``data``."""
+    """The checksums of a shard that is all zeros except for ``data``."""
     sums = array("I", [_ZERO_SUM]) * block_count(size)
     if size & INSIDE:
         sums[-1] = sum_of(bytes(size & INSIDE))
@@ -87,7 +87,7 @@ def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
 
 
 def add_piece(sums: array[int], data: Buffer, offset: int, size: int) -> None:
-    """Updates the sums of a new shard of ``size`` bytes for a piece that has zeros behind it."""
+    """Updates the sums of a new shard of ``size`` bytes for a piece that is followed by zeros."""
     assert not offset & INSIDE, "pieces begin with a block"
     own = sums_of_new(memoryview(data), 0, min((len(data) + INSIDE) & ~INSIDE, size - offset))
     sums[offset >> 12 : (offset >> 12) + len(own)] = own
@@ -98,7 +98,7 @@ def all_known(sums: array[int]) -> bool:
 
 
 def summary_of(sums: array[int]) -> int:
-    """One number for all of them; 0 unless all are known."""
+    """One digest of all the checksums; 0 unless all are known."""
     return xxh3_64_intdigest(sums, len(sums)) & MASK if all_known(sums) else 0
 
 
@@ -111,7 +111,7 @@ def touched_blocks(offset: int, length: int, blocks: int) -> range:
 
 
 def without_last_zeros(sums: array[int], size: int) -> array[int]:
-    """The sums of a shard of ``size`` bytes up to its last block with something in it."""
+    """The sums of a shard of ``size`` bytes up to its last block that is not zero."""
     if not sums or sums[-1] != _last_zero_sum(size):
         return sums
     raw, zeros = sums.tobytes(), memoryview(array("I", [_ZERO_SUM]) * len(sums)).cast("B")
@@ -120,7 +120,7 @@ def without_last_zeros(sums: array[int], size: int) -> array[int]:
 
 
 def with_last_zeros(sums: array[int], size: int) -> array[int]:
-    """The sums of all blocks, zeros where there is none."""
+    """The sums of all blocks, padded with those of zero blocks."""
     missing = block_count(size) - len(sums)
     if missing > 0:
         sums = sums + array("I", [_ZERO_SUM]) * missing
@@ -129,9 +129,9 @@ def with_last_zeros(sums: array[int], size: int) -> array[int]:
 
 
 def with_stored(extents: Sequence[tuple[int, int]], sums: array[int], size: int) -> Sequence[tuple[int, int]]:
-    """``extents`` of a shard of ``size`` bytes, and each block outside that is no zeros by its sum.
+    """The ``extents`` of a shard of ``size`` bytes, plus each other block whose checksum is not that of zeros.
 
-    A disk that lost something shows a hole there. Who reads the block learns that it is corrupt.
+    A disk that has lost a block shows a hole there. A read of that block then reports the corruption.
     """
     zeros = sums_of_new(memoryview(b""), 0, size)
     lost: list[tuple[int, int]] = []

@@ -1,8 +1,9 @@
-"""The reading half of ``checksums``: it compares whatever the engine reads with what was stored.
+"""The reading half of ``checksums``, which verifies everything that the engine reads.
 
-Every read is compared, on the event loop too: what the page cache answers was read from a disk once. A read beside a
-write of the same shard may see bytes of one and sums of the other. Each change counts ``changes`` up before and after,
-so it is odd meanwhile; a difference means something only if the count was even and is the same afterwards.
+Every read is verified, even on the event loop, because the data in the page cache once came from a disk. A read that
+overlaps a write of the same shard may see the data and the checksums of different moments. Each change increments
+``changes`` before and after, so the count is odd meanwhile. A mismatch means corruption only if the count was even, and
+is the same after the read.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, 
 from sheepdog.toolkit.net.file_ranges import FileRange
 
 MEMORY_BYTES_MAX = 128 << 20  # of sums: those of about 30,000 data objects
-_ATTEMPTS = 200  # of a read that meets writes of the same shard
+_ATTEMPTS = 200  # of a read that overlaps writes of the same shard
 _PAUSE_S = 0.001  # between them
 
 
@@ -60,7 +61,7 @@ class CheckedReads:
         """See ``SumTable``. Reads need no action."""
 
     def use(self, engine: ObjectStore) -> None:
-        """Calls this engine from now on. It has all shards of the one before."""
+        """Uses this engine from now on. It must have all shards of the previous one."""
         self._files.use(engine)
         self._table.engine = engine
         self.engine = engine
@@ -70,14 +71,14 @@ class CheckedReads:
     def _read(
         self, state: KnownSums, view: memoryview, offset: int, read: Callable[[memoryview, int], int | None]
     ) -> tuple[int | None, str]:
-        """The count that ``read(view, offset)`` returned, and what is wrong with the bytes."""
+        """The count that ``read(view, offset)`` returns, and the reason why the data is corrupt, if it is."""
         end = offset + len(view)
         if not offset & INSIDE and (not end & INSIDE or end >= state.size):
             count = read(view, offset)
             return count, "" if count is None else state.wrong(view, offset, count)
         if offset >= state.size:
             return read(view, offset), ""
-        # Whole blocks, of which a part was asked for.
+        # The range begins or ends inside a block, so whole blocks are read and verified.
         begin = offset & ~INSIDE
         wide = memoryview(bytearray(min((end + INSIDE) & ~INSIDE, state.size) - begin))
         count = read(wide, begin)
@@ -106,7 +107,7 @@ class CheckedReads:
         changes = state.changes
         length = len(buffer)
         if not (offset_bytes | length) & INSIDE and length <= SMALL_READ_BYTES_MAX and state.sums is not None:
-            # What guests ask for most, without the generality below.
+            # The fast path for the most common reads of guests.
             ticket = state.reading.ticket
             count: int | None = length
             if ticket is None or not (cached := native.read_cached(ticket, buffer, offset_bytes)):
@@ -161,7 +162,7 @@ class CheckedReads:
         raise StoreBusy(f"oid={key.oid:016x} keeps changing")
 
     def unread(self, key: ShardKey, offset: int, length: int) -> tuple[FileRange, int] | None:
-        """What ``read_into`` would give, for another node to compare, and the summary of its checksums.
+        """The file range that ``read_into`` would read, and the summary with which another node can verify it.
 
         ``None`` unless these are whole blocks of a file, all with checksums. May wait for the disk.
 
@@ -176,7 +177,7 @@ class CheckedReads:
         return None if found is None else (found, summary)
 
     def _certain(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
-        """Nothing changed the shard since ``changes`` was read, so bytes and sums were of one moment."""
+        """Whether the shard is unchanged since ``changes`` was read, so that data and sums belong together."""
         return not changes & 1 and state.changes == changes and self._states.get(key) is state
 
     def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
@@ -187,7 +188,7 @@ class CheckedReads:
         count, reason = self._read(
             state, buffer, offset_bytes, lambda view, at: self.engine.read_stale_into(key, epoch, view, offset_bytes=at)
         )
-        if reason and self._files.load(key, epoch) == found:  # otherwise it came back to life meanwhile
+        if reason and self._files.load(key, epoch) == found:  # otherwise it was revived meanwhile
             raise ShardCorrupt(key.oid, key.index, reason, epoch=epoch)
         assert count is not None, "only try_read_into may give up"
         return count
@@ -197,13 +198,13 @@ class CheckedReads:
         if state.sums is not None:
             zeros = sums_of_new(memoryview(b""), 0, state.size)
             if any(known and known != zero for known, zero in zip(state.sums, zeros, strict=True)):
-                return False  # whatever the medium says
+                return False  # even if the disk shows zeros
         return self.engine.blank(key)
 
     def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
-        """Each of the first shards if it rests, stores at most ``bytes_max`` and has exactly its saved checksums.
+        """Yields each of the first shards if it is idle, stores at most ``bytes_max`` and matches its saved sums.
 
-        The caller reads the others by themselves, and learns then what is wrong with them.
+        For the others it yields ``None``. The caller reads those singly, which reports what is wrong with them.
         """
         with suppress(StoreError):
             for found in self.engine.read_many(keys, bytes_max) if isinstance(self.engine, ShardBatches) else ():
@@ -227,7 +228,7 @@ class CheckedReads:
             offset += part.count
             if part.count < PART_BYTES:
                 break
-        # What was remembered once says nothing about bytes that have no checksum.
+        # A cached digest proves nothing about data that has no checksums.
         return self.engine.digest(key, cache=cache and complete)
 
     def _verify_stale(self, key: ShardKey, epoch: int) -> None:

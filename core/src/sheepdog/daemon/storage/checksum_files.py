@@ -1,25 +1,24 @@
-"""Where checksums of shards lie on disk: one small file per shard in ``sums/`` of the base directory.
+"""Stores the checksums of shards on disk, in one small file for each shard in ``sums/`` of the base directory.
 
 A store with ``ChecksumRecords`` keeps the content of these files itself (``saved_sums``).
 
-A file exists only while the shard rests. It is removed before the first change of the shard, and written anew when no
-change came for a while, so a killed process leaves either the right checksums or none. Each carries a checksum of its
-own; one that was cut short, or belongs to another *generation*, counts as none. Sums of zeros at the end of a shard are
-left out, so a deleted volume's inode, which is little more than its header, has a file of one block.
+A file exists only while its shard is idle. It is removed before the first change of the shard, and written again after
+some time without a change, so a killed process leaves either the right checksums or none. Each file has a checksum of
+its own. One that is truncated, or belongs to another *generation*, counts as absent. The sums of the zeros at the end
+of a shard are left out, so the file of a tombstone, which is little more than a header, covers one block.
 
-The generation is the answer to everything that would make files wrong without our knowledge; a new one is begun, which
-drops all checksums at once, when
+A new generation invalidates all files at once. The node begins one whenever they may have become wrong unnoticed:
 
-* the machine went down while the sheep ran with ``-n``: what was written last is lost, and the removal of a file of
-  checksums may be lost as well. (Without ``-n`` removals are flushed before the data that they are about.)
-* somebody else used the base directory since, an original sheep for example. Every sheep rewrites ``config`` when it
-  starts, so it is another file then than the one we noted.
+* The machine went down while the node ran with ``-n``. The last writes are lost, and the removal of a checksum file may
+  be lost too. (Without ``-n``, the removal is flushed before the data changes.)
+* Another program, such as the original Sheepdog, has used the base directory since. Every ``sheep`` rewrites ``config``
+  when it starts, so that file is then not the one that this node has recorded.
 
-Files of a sheep of 0.1.0 have other names (``checksum_names``), and a generation of their own: they are read until the
-shard changes, and removed then. Such a sheep knows nothing of ours, nor that ``state`` has their generation. It leaves
-that out when it starts, so where it is missing our files are void and those of the old sheep are not.
+The files of release 0.1.0 have other names (``checksum_names``), and a generation of their own. They are read until the
+shard changes, and removed then. That release knows neither our files nor the field of ``state`` with their generation.
+It drops that field when it starts, so if the field is missing, our files are invalid and its own are valid.
 
-The original ignores the directory, and no name in it contains that of an object.
+The original ignores the directory, in which no file name contains that of an object.
 """
 
 from __future__ import annotations
@@ -52,29 +51,29 @@ DIRECTORY = "sums"
 STATE_FILE = "state"
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
-# What is left to others on the file system of the base directory, where the log of epochs and maybe the objects lie;
-# of a small one a tenth.
+# The space and the inodes to leave free on the file system of the base directory, which also has the epoch log and
+# perhaps the objects. On a small file system, a tenth is left free.
 ROOM_BYTES = 256 << 20
 ROOM_FILES = 10_000
 
 _MAGIC = b"SDSUMS1\n"
-# magic, generation, oid, strip (-1: a whole copy), size of the shard, when it was changed last (0: not known)
+# magic, generation, oid, shard index (-1 for a replica), size of the shard, its modification time (0 if unknown)
 _HEAD = Struct("<8sQQqQQ")
-_CHECK = Struct("<Q")  # of the head and everything behind
+_CHECK = Struct("<Q")  # of the head and the sums
 _BUSY = frozenset({errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EAGAIN, errno.ENOMEM})
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})  # file systems that copy on write need space for a removal
 
 
 class Saved(NamedTuple):
-    """What is noted of one shard."""
+    """The saved checksums of one shard."""
 
     size_bytes: int
     sums: array[int]
-    modified_ns: int = 0  # by the medium, when they were written down; 0: not known
+    modified_ns: int = 0  # of the shard's file when the sums were saved; 0 if unknown
 
 
 class ChecksumFiles:
-    """The files of one sheep. Thread-safe for different shards."""
+    """The checksum files of one node. Thread-safe for different shards."""
 
     def __init__(
         self,
@@ -85,14 +84,15 @@ class ChecksumFiles:
         started_ns: int = 0,
         used_elsewhere: Callable[[], None] = lambda: None,
     ) -> None:
-        """
-        :param durable: what is acknowledged survives power loss, so what is noted here must be true after it.
-        :param boot_id: differs whenever the machine was down in between; for tests.
-        :param started_ns: when this sheep was started: what was changed before without our knowledge was changed on
-            purpose. 0: nothing was.
-        :param used_elsewhere: called when something else has used the base directory since a sheep of ours did, before
-            the directory counts as ours again. A copy of a directory is no use of it.
-        :raises ConfigError: the directory cannot be made.
+        """Opens the directory, and begins a new generation if the files cannot be trusted.
+
+        :param durable: acknowledged writes survive power loss, so the files must be right after one.
+        :param boot_id: differs after each reboot; for tests.
+        :param started_ns: the start time of this node. An object file that was modified earlier without the node's
+            knowledge was edited on purpose. With 0, none was.
+        :param used_elsewhere: is called if another program has used the base directory since the last run, before the
+            node claims it again. Copying the directory does not count as using it.
+        :raises ConfigError: the directory cannot be created.
         """
         self._root = os.path.join(base, DIRECTORY)
         self._state_path = os.path.join(self._root, STATE_FILE)
@@ -101,7 +101,7 @@ class ChecksumFiles:
         self.started_ns = started_ns
         self._boot_id = boot_id if boot_id is not None else _boot_id()
         self._unflushed: set[str] = set()  # directories with removals that may not survive power loss
-        self._noting = threading.Lock()  # of the set; held for moments
+        self._noting = threading.Lock()  # guards ``_unflushed``; held briefly
         self._flushing = threading.Lock()
         self._failing = False
         self.unreadable: set[ShardKey] = set()
@@ -113,8 +113,8 @@ class ChecksumFiles:
         self.run, self.previous_run = secrets.randbits(63), 0
         """Identify this process, and the last one whose checksums still count (``recent_sums``)."""
         self.generation = 0
-        self._former_generation = 0  # of the files that a sheep of 0.1.0 left
-        self._next: list[int] = []  # identity of a config file that is about to get its name
+        self._former_generation = 0  # of the files that release 0.1.0 has left
+        self._next: list[int] = []  # the identity of a new config file that is about to be renamed into place
         self._open(used_elsewhere)
         try:
             self._former = FormerNames(self._root)
@@ -159,7 +159,7 @@ class ChecksumFiles:
         self._write_state()
 
     def _write_state(self) -> None:
-        """Without it the next start drops all checksums, nothing else."""
+        """Writes ``state``. A failure only makes the next start drop all checksums."""
         state = {
             "generation": self._former_generation, "own": self.generation, "durable": self.durable,
             "boot": self._boot_id, "config": self._config_identity(), "next": self._next, "run": self.run,
@@ -186,17 +186,17 @@ class ChecksumFiles:
             return []
 
     def config_follows(self, status: os.stat_result) -> None:
-        """This sheep is about to replace its config file; if it dies on the way, either of the two is ours."""
+        """Records the file that is about to replace ``config``, so that after a crash either counts as ours."""
         self._next = _identity(status)
         self._write_state()
 
     def config_written(self) -> None:
-        """This sheep has just replaced its config file."""
+        """Records that this node has replaced its config file."""
         self._next = []
         self._write_state()
 
     def renew(self) -> None:
-        """No checksum is left."""
+        """Drops all checksums, and begins a new generation."""
         self.generation = self._former_generation = secrets.randbits(63)
         self._write_state()
         for name in os.listdir(self._root):
@@ -211,7 +211,7 @@ class ChecksumFiles:
         return f"{self._root}/{name_of(key, epoch)}"
 
     def load(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
-        """What is noted of the shard, if anything is."""
+        """The saved checksums of the shard, if it has any."""
         found = self._load(self._path(key, epoch), key, epoch, self.generation)
         if found is None and (former := self._former.path(key, epoch)) is not None:
             found = self._load(former, key, epoch, self._former_generation)
@@ -232,7 +232,7 @@ class ChecksumFiles:
         return not os.access(self._path(key, None), os.F_OK)
 
     def save(self, key: ShardKey, what: Saved, epoch: int | None = None) -> bool:
-        """Says whether it worked: without room for checksums there are none."""
+        """Writes the file, and returns whether that has worked. On a nearly full disk, it does not."""
         raw, path = pack_saved(what, key, self.generation), self._path(key, epoch)
         self.in_use = True
         try:
@@ -262,7 +262,7 @@ class ChecksumFiles:
         )
 
     def drop(self, key: ShardKey, epoch: int | None = None) -> None:
-        """The shard is about to change.
+        """Removes the file, because the shard is about to change.
 
         :raises StoreError: the file cannot be removed; the shard must not be changed.
         """
@@ -284,9 +284,9 @@ class ChecksumFiles:
         self._note(path)
 
     def move(self, key: ShardKey, source: int | None, target: int | None) -> None:
-        """The shard is set aside, or comes back (``None`` is live); what was noted under the new name goes.
+        """Renames the file when the shard is marked stale or revived (``None`` is live). It replaces any there.
 
-        :raises StoreError: the file cannot be renamed; the shard must stay what it is.
+        :raises StoreError: the file cannot be renamed, so the shard must stay as it is.
         """
         if self._former.path(key, source) or self._former.path(key, target):
             found = self.load(key, source)
@@ -313,14 +313,14 @@ class ChecksumFiles:
         self._note(old, new)
 
     def drop_stale(self) -> None:
-        """Nothing that was set aside is left."""
+        """Removes the files of all stale versions."""
         for directory in (os.path.join(self._root, ASIDE), os.path.join(self._root, FORMER_ASIDE)):
             with suppress(OSError):
                 for name in os.listdir(directory):
                     remove_path(os.path.join(directory, name))
 
     def versions(self) -> Iterator[tuple[ShardKey, int | None]]:
-        """The shards that have a file, each with the epoch of the version. Holds the names of one directory.
+        """The shards that have a file, each with the epoch of the version. Lists one directory at a time.
 
         :raises StoreError: they cannot be listed.
         """
@@ -333,7 +333,7 @@ class ChecksumFiles:
             raise _trouble(error, f"{self._root} cannot be read") from error
 
     def end_if_unused(self) -> None:
-        """Clears ``in_use`` and removes the empty directories, if no file is left. Nobody may be saving one."""
+        """Clears ``in_use`` and removes the empty directories, if no file is left. No thread may be saving one."""
         if not any(self.versions()):
             self.flush()
             self.in_use = False
@@ -343,13 +343,13 @@ class ChecksumFiles:
                         os.rmdir(os.path.join(self._root, name))
 
     def flush(self) -> None:
-        """Whatever was dropped so far does not come back after power loss. Cheap if there is nothing to do.
+        """Makes all drops so far durable. It is cheap if there are none.
 
-        :raises StoreError: that cannot be promised.
+        :raises StoreError: the flush has failed.
         """
         if not self._unflushed and not self._flushing.locked():
             return
-        with self._flushing:  # who comes while another one flushes what concerns both waits for that
+        with self._flushing:  # a concurrent flush may cover this caller's drops, so wait for it
             with self._noting:
                 directories, self._unflushed = self._unflushed, set()
             for directory in sorted(directories):
@@ -384,7 +384,7 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
 
 
 def stored_generation(base: str) -> int:
-    """That of the checksum files of a stopped sheep; 0 if they cannot be trusted."""
+    """The generation of a stopped node's checksum files; 0 if they cannot be trusted."""
     state = _read_state(os.path.join(base, DIRECTORY, STATE_FILE))
     return state["own"] if state is not None and (state["durable"] or state["boot"] == _boot_id()) else 0
 
@@ -398,7 +398,7 @@ def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> 
 
 
 def _read(path: str, key: ShardKey, generation: int) -> Saved | None:
-    """What the file says of the shard, if it is whole and of this generation.
+    """The content of the file, if it is intact and of this generation.
 
     :raises StoreBusy: it cannot be read for now. A shard that seemed to have no file would change without dropping it.
     :raises OSError: it cannot be read for another reason.
@@ -442,7 +442,7 @@ def _identity(status: os.stat_result) -> list[int]:
 
 
 def _age(identity: list[int]) -> int:
-    """When a config file was written, in seconds: what programs that copy files keep."""
+    """The modification time of a config file in seconds, which programs that copy files preserve."""
     return identity[1] // 1_000_000_000 if len(identity) == 3 else 0
 
 

@@ -1,10 +1,10 @@
-"""What the files of checksums are called.
+"""Names the checksum files.
 
-Programs count objects by looking for their ids in the names of files, wherever in a store directory these are. So the
-names here have no hexadecimal digit at all: the letters g to v stand for 0 to f, as in ``tr 0-9a-f g-v``.
+Programs count objects by searching for their ids in all file names of a store directory. So the names here have no
+hexadecimal digit at all: the letters g to v stand for 0 to f, as in ``tr 0-9a-f g-v``.
 
-Sheep of 0.1.0 wrote the digits themselves. Directories with such files have names of their own, so who has none of them
-looks for nothing in them.
+Release 0.1.0 wrote the digits themselves. The directories with such files have other names, so a node that has none of
+these directories never looks for such a file.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import re
 
 from sheepdog.contracts.store import ShardKey
 
-ASIDE = "set-aside"  # directory of versions that were set aside
+ASIDE = "set-aside"  # the directory for stale versions
 FORMER_ASIDE = "stale"
 SUFFIX = ".sums"
 
@@ -25,7 +25,7 @@ _FORMER_DIRECTORIES = frozenset({FORMER_ASIDE, *(f"{low:02x}" for low in range(2
 
 
 def name_of(key: ShardKey, epoch: int | None) -> str:
-    """The file of the live shard, or of the version that was set aside in ``epoch``, below the directory of all."""
+    """The path in ``sums/`` of the file for the live shard, or for the stale version of ``epoch``."""
     directory, name = _digits(key, epoch)
     return f"{ASIDE if epoch is not None else directory.translate(_LETTERS)}/{name.translate(_LETTERS)}{SUFFIX}"
 
@@ -40,10 +40,10 @@ def version_named(name: str) -> tuple[ShardKey, int | None] | None:
 
 
 class FormerNames:
-    """Files that a sheep of 0.1.0 left in ``root``."""
+    """The files that release 0.1.0 has left in ``root``."""
 
     def __init__(self, root: str) -> None:
-        """Directories of such files that are empty go. What was removed from them must be on stable storage.
+        """Removes the empty directories of that release. Earlier removals from them must be durable.
 
         :raises OSError: ``root`` cannot be read.
         """
@@ -56,7 +56,7 @@ class FormerNames:
                 self._directories.add(name)
 
     def path(self, key: ShardKey, epoch: int | None) -> str | None:
-        """Where a file of the shard may be, if one may be."""
+        """The path that such a file of the shard would have; ``None`` if its directory does not exist."""
         if not self._directories:
             return None
         directory, name = _digits(key, epoch)

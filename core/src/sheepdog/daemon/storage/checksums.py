@@ -1,22 +1,23 @@
-"""The checksums of the local store: one for every block of 4 KiB, with any engine.
+"""Keeps a checksum for every 4 KiB block of the local store, with any engine.
 
-The object files stay as they are; checksums are side data. In memory each shard in use has an array of 32-bit sums (the
-low half of XXH3-64), 0 meaning "not known". A write brings the sums of its blocks up to date from the bytes that it
-was given, so nothing is read back and nothing more is written: it costs the hash, a quarter of a microsecond for 4 KiB.
-Of a block that is written in part the old bytes are checked first; they do not become right by being written beside.
+The checksums are stored apart from the objects. In memory, each shard in use has an array of 32-bit sums (the low half
+of XXH3-64), in which 0 means "unknown". A write updates the sums of its blocks from its own data, so it reads nothing
+back and writes nothing more. It costs only the hash, a quarter of a microsecond for 4 KiB. A write to a part of a block
+verifies the old content first, so that a corrupt block cannot become valid.
 
-On disk (``saved_sums``) the sums of a shard exist only while it *rests*: they are removed before its first change,
-and written down by ``upkeep`` when none came for one or two of its periods. After a crash the shards that did not
-rest have no sums, unless ``recent_sums`` has kept them; the scrub compares them with other holders' before it trusts
-them (``repair``). The removal is on stable storage before the change is even begun: what is in the page cache may reach
-the disk at any moment, and if the power fails right then, sums that come back must not find other bytes than theirs.
-``ready`` says when that is to be waited for.
+On disk (``saved_sums``), the sums of a shard exist only while it is idle, which the code calls *resting*. They are
+removed before its first change, and ``upkeep`` saves them after one or two of its periods without a change. After a
+crash, the shards that were not idle have no sums, unless ``recent_sums`` has kept them. The scrub compares those with
+the other replicas before it trusts them (``repair``). The removal is durable before the change begins, because the page
+cache may reach the disk at any moment, and a power loss must not leave old sums with new data. ``ready`` says whether a
+change would have to wait for that.
 
-Somebody may edit an object's file while no sheep runs, on purpose: a restore, an original sheep, an administrator. So
-beside the sums lies the time when the file was last changed. Another one that lies before our start voids them. Damage
-by the disk leaves the time alone, and what happens behind a running sheep is damage in any case.
+An object's file may be edited on purpose while the node is down, by a restore, the original Sheepdog or an
+administrator. So the sums are saved with the file's modification time, and a different time from before the node's
+start invalidates them. Disk corruption does not change the time, and any outside change under a running node counts as
+damage.
 
-Here is what changes shards; what reads them is in ``checked_reads``, what is known of them in ``sum_table``.
+This module changes shards. ``checked_reads`` reads them, and ``sum_table`` holds their checksums.
 """
 
 from __future__ import annotations
@@ -107,12 +108,12 @@ class Checksums(CheckedReads):
         return None
 
     def _announce(self, key: ShardKey, first: int, sums: array[int]) -> None:
-        """Blocks are about to get these checksums."""
+        """Logs the checksums that these blocks are about to get."""
         if self._recent is not None and self._recent.active:
             self._recent.change(key, first, sums.tobytes())
 
     def _failed(self, key: ShardKey, state: KnownSums, offset: int, length: int) -> None:
-        """Some of the range may have been written."""
+        """Makes the checksums of the range unknown after a failed write, which may have changed a part of it."""
         if state.sums is not None and (blocks := touched_blocks(offset, length, len(state.sums))):
             state.sums[blocks.start : blocks.stop] = unknown = array("I", bytes(4 * len(blocks)))
             self._announce(key, blocks.start, unknown)
@@ -122,12 +123,12 @@ class Checksums(CheckedReads):
             self._recent.forget(key)
 
     def adopt(self, key: ShardKey, size: int, sums: array[int]) -> None:
-        """At the start: the shard has these checksums, whatever a file says."""
+        """Sets the shard's checksums at startup, and drops the saved ones."""
         self._files.drop(key)
         self._table.replace(key, size, sums)
 
     def save_all(self) -> None:
-        """At the start: all adopted checksums are in their files."""
+        """Saves all adopted checksums, at startup."""
         self._table.rest_all()
 
     def doubt(self, key: ShardKey) -> None:
@@ -142,7 +143,7 @@ class Checksums(CheckedReads):
 
     @property
     def distrust(self) -> bool:
-        """While a journal is replayed: what is written to was changed in ways that the sums on disk may not know."""
+        """Whether a change discards the shard's saved sums. Set during a replay, because they may be outdated."""
         return self._table.distrust
 
     @distrust.setter
@@ -157,9 +158,9 @@ class Checksums(CheckedReads):
         state = self._states.get(key)
         try:
             if state is None and self.engine.exists(key):
-                return False  # what is known of it is on disk
+                return False  # its checksums have to be loaded first
         except StoreError:
-            return False  # whoever waits for the change will hear of it
+            return False  # the worker thread that makes the change reports the error
         return state is None or not state.saved
 
     def prepare_writes(self, keys: Sequence[ShardKey]) -> None:
@@ -215,7 +216,7 @@ class Checksums(CheckedReads):
         return True
 
     def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
-        """As ``try_write``, only for what guests write most: whole blocks, of a shard that changed a moment ago."""
+        """The fast path of ``try_write``, for whole blocks of a shard that has changed recently."""
         state = self._states.get(key)
         length = len(data)
         if state is None or state.saved or (length | offset) & INSIDE or offset + length > state.size:
@@ -240,7 +241,7 @@ class Checksums(CheckedReads):
                         return False
                     state.writing = self._open_file(key, writing=True)
                 elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
-                    self.engine.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
+                    self.engine.write(key, data, offset_bytes=offset, durable=False)  # which reports any error
             except BaseException:
                 self._failed(key, state, offset, length)
                 raise
@@ -282,7 +283,7 @@ class Checksums(CheckedReads):
         return self._replace(key, sums, lambda: self.engine.put_back(key, old, durable=durable))
 
     def _replace(self, key: ShardKey, sums: array[int] | None, change: Callable[[], bool]) -> bool:
-        """``change()`` gives the shard another content of the same size, with these sums, and says whether it did."""
+        """Runs ``change()``, which gives the shard a content of the same size with these sums, or returns false."""
         state = self._table.load(key)
         state.begin_change()
         try:
@@ -310,7 +311,7 @@ class Checksums(CheckedReads):
         first, last = block_count(offset_bytes), end >> 12 if end < state.size else block_count(end)
         if first > last:
             first = last = end >> 12  # inside one block
-        # Of a block that is discarded in part the rest may be zeros already: then it goes as a whole.
+        # A partly discarded block is discarded as a whole if the rest of it is zeros already.
         for begin, stop in ((offset_bytes, min(first << 12, end)), (max(last << 12, offset_bytes), end)):
             if begin < stop:
                 self.write(key, bytes(stop - begin), offset_bytes=begin, durable=durable)
@@ -347,12 +348,12 @@ class Checksums(CheckedReads):
     def _write_range(self, key: ShardKey, state: KnownSums, data: memoryview, offset: int, durable: bool) -> None:
         end = offset + len(data)
         if end > state.size:
-            # No caller does that. The shard is what it is then, and nothing is known of it.
+            # No caller writes beyond the end. If one does, the shard's checksums become unknown.
             self.engine.write(key, data, offset_bytes=offset, durable=durable)
             self._table.forget(key)
             return
         sums = state.sums if state.sums is not None else self._table.blank(key, state)
-        # Blocks at the ends that the data covers in part, with their old bytes if those are right.
+        # The first and last block if the data covers them only in part, with their old content if that is verified.
         ends: dict[int, bytearray | None] = {}
         for block in {offset >> 12, (end - 1) >> 12}:
             begin = block << 12
@@ -376,10 +377,10 @@ class Checksums(CheckedReads):
         sums[first_block : last_block + 1] = new
 
     def _old_block(self, key: ShardKey, state: KnownSums, block: int) -> bytearray | None:
-        """The bytes of the block if they are at hand, known and right.
+        """The content of the block, if it can be read, and matches its known checksum.
 
-        ``None`` leaves the sum alone: unknown stays unknown, and a block that is wrong already stays wrong. In an
-        object file, one that is not at hand is not known any more.
+        With ``None`` the caller leaves the sum alone: unknown stays unknown, and a corrupt block stays corrupt. In an
+        object file, the sum of a block that is not in the page cache becomes unknown.
         """
         sums = state.sums
         assert sums is not None
@@ -407,7 +408,7 @@ class Checksums(CheckedReads):
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
 
     def create_many(self, engine: ShardBatches, shards: Sequence[NewShard], vouched: Set[ShardKey]) -> None:
-        """The shards rest from the start. Only those in ``vouched`` get checksums."""
+        """Creates shards that are idle from the start. Only those in ``vouched`` get checksums."""
         keys = [one.key for one in shards]
         records = {one.key: self._files.record_of(one) for one in shards if one.key in vouched}
         with self._table.lock:  # a shard that has vanished may have left its checksums
@@ -465,7 +466,7 @@ class Checksums(CheckedReads):
     def _make_anew(
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]
     ) -> None:
-        """``make()`` replaces the shard by one of ``size`` bytes with these sums."""
+        """Runs ``make()``, which replaces the shard with one of ``size`` bytes that has these sums."""
         old, former = self._table.hold(key), []
         try:
             self._table.drop_saved(key, old)  # flushes also without ``durable``: another shard may commit this one
@@ -517,7 +518,7 @@ class Checksums(CheckedReads):
             self._table.keep((key, state) for key in keys if (state := self._states.get(key)) is not None)
             raise
 
-    # ---- set aside
+    # ---- stale versions
 
     def retire(self, key: ShardKey, epoch: int) -> None:
         replaces = False
@@ -579,11 +580,11 @@ class Checksums(CheckedReads):
         self.engine.purge_stale()
         self._files.drop_stale()
 
-    # ---- rest
+    # ---- saving the checksums of idle shards
 
     @property
     def crowded(self) -> bool:
-        """``relieve`` is due before the next ``upkeep``."""
+        """Whether ``relieve`` is due before the next ``upkeep``."""
         return self._table.crowded
 
     def relieve(self) -> None:

@@ -1,8 +1,8 @@
-"""Inodes of deleted volumes need no file of checksums.
+"""Computes the checksums of tombstones, which need no checksum file.
 
-Such an inode stays for ever, so that its number is not given again, and so would its checksums. It has one block, which
-says no more than that the volume is deleted. Where it says so its sums are made of what is there; once damage makes it
-say anything else it is like a shard without checksums, and is compared with the other holders'.
+A tombstone stays forever, so that its vid is not reused, and so would its checksum file. It has one block, which says
+only that the volume is deleted. While it says so, its sums are computed from its content. If damage makes it say
+anything else, it counts as a shard without checksums, and is compared with the other replicas.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def may_be_deleted(key: ShardKey, sums: array[int], size: int) -> bool:
 
 
 def sums_of_deleted(store: ObjectStore, key: ShardKey, epoch: int | None = None) -> Saved | None:
-    """The checksums of the shard, or of the version that was set aside in ``epoch``, if it is such an inode."""
+    """The checksums of the live shard, or of the stale version of ``epoch``, if it is a tombstone."""
     if not _of_volume(key):
         return None
     block = memoryview(bytearray(BLOCK_BYTES))
@@ -39,7 +39,7 @@ def sums_of_deleted(store: ObjectStore, key: ShardKey, epoch: int | None = None)
         header = InodeHeader.unpack(block)
     except (StoreError, ProtocolError):
         return None
-    # One of zeros is none: a file system that crashed can leave a file with its size and without its bytes.
+    # A block of zeros is no tombstone: a crashed file system can leave a file with its size and without its data.
     if not header.is_deleted or header.vdi_size or header.vdi_id != vid_of(key.oid):
         return None
     return Saved(size, sums_of_new(block, 0, size))

@@ -18,7 +18,7 @@ STAGED_BYTES_MAX = 2 << 20  # of one write
 
 
 class DirectAppender:
-    """Of one open file, whose descriptor it switches to ``O_DIRECT``. Not thread-safe."""
+    """Appends to one open file, whose descriptor it switches to ``O_DIRECT``. Not thread-safe."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd

@@ -36,7 +36,7 @@ def class_of_disk(path: str, named: Iterable[tuple[str, str]]) -> str:
 
 
 def record_class(path: str, name: str | None) -> None:
-    """The disk has that class from now on, or with ``None`` the detected one.
+    """Records the class of the disk. With ``None``, the detected class applies again.
 
     :raises StoreError: it cannot be recorded.
     """

@@ -34,7 +34,7 @@ from sheepdog.toolkit.textfiles import write_text
 
 logger = logging.getLogger(__name__)
 
-PEERS_MAX = 8  # members that are told when this sheep refuses to start
+PEERS_MAX = 8  # members that this node notifies when it refuses to start
 SEEN_MAX = 64  # members that the cluster driver may ask when this sheep has lost its base directory
 
 
@@ -61,7 +61,7 @@ class FileIdentity(Identity):
         self.was_member = found.accepted or self._host_file is not None
         self._saved = False
         self._files = set[str]()
-        self._labels_ahead = False  # of the base directory, which refuses disks that are two generations ahead
+        self._labels_ahead = False  # set until the identity file catches up; a start refuses labels that are two ahead
         self._lock = threading.Lock()
 
     def paths(self) -> tuple[str, ...]:
@@ -138,7 +138,7 @@ class FileIdentity(Identity):
     def _advance_labels(self) -> None:
         for path, disk in self._disks.items():
             if disk.generation and not disk.out:
-                # A disk that fails here keeps its generation. The store takes it out when it meets the failure.
+                # A disk that fails here keeps its generation. The store removes it when it meets the failure.
                 with suppress(OSError):
                     if advance_label(path, Label(disk.id, disk.generation)):
                         self._disks[path] = replace(disk, generation=disk.generation + 1)

@@ -56,9 +56,9 @@ def read_label(path: str) -> Label | None:
 
 
 def create_label(path: str, label: Label) -> None:
-    """The directory has this label on stable storage, whatever it had before.
+    """Writes the label durably, in place of any other.
 
-    :raises OSError: it may have either label or none.
+    :raises OSError: the directory may have either label or none.
     """
     fd = open_or_replace(os.path.join(path, LABEL_FILE), os.O_WRONLY | os.O_CLOEXEC, FILE_MODE)
     try:

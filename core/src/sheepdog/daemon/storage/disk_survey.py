@@ -31,7 +31,7 @@ class DirectoryRefused(ConfigError):
 
 @dataclass(slots=True)
 class Survey:
-    """What was found. The flags have the meaning that they have in ``Identity``.
+    """The result of the check. The flags have the meaning that they have in ``Identity``.
 
     :param disks: all disks that the host knows, by path, also those that are not used.
     :param failed: the disks that are not used although the operator expects them to be, and why.
@@ -195,7 +195,7 @@ class _Comparison:
         return self._refuse(path, "belongs to another host, or was replaced", "Put back the right disk.")
 
     def _own(self, path: str, label: Label) -> DiskRecord:
-        """A disk of this host, at its former path or at another one."""
+        """The record of a disk of this host, which is at its former path or at another one."""
         disk, base = self._by_id[label.id], self._config.base
         twin = next((other for other in self._found.paths if self._found.disks[other].id == label.id), None)
         if twin is not None:
@@ -236,7 +236,7 @@ class _Comparison:
         return _has(path, ACCEPT_FILE) or (self._found.accepted and path.startswith(f"{self._config.base}/"))
 
     def _refuse(self, path: str, what: str, advice: str) -> DiskRecord:
-        """The disk is not used. This stops the start, unless the sheep has done without it before or is told to."""
+        """Refuses the disk. That stops the start, unless the disk was unused before or the operator drops it."""
         expected = self._known.get(path)
         if expected is not None and expected.out:
             return expected

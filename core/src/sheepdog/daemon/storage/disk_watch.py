@@ -1,12 +1,11 @@
-"""Notices disks that do not answer: a frozen file system, a dead server behind a mount.
+"""Detects disks that hang, such as a frozen file system or a mount whose server is dead.
 
-Such a disk gives no error. Whatever touches it waits, worker threads run out, and the sheep answers nobody, while its
-event loop runs and keeps it a member. So when some work has been on a thread for too long, a small file is written and
-flushed on each disk. If that does not come back either, the sheep leaves the cluster, whose other members go on without
-it, and joins again when the disk answers.
+Such a disk returns no error. Every access blocks, the worker threads run out, and the node answers no request, while
+its event loop still runs and keeps it a member. So when a job has been on a thread for too long, the watch writes and
+flushes a small file on each disk. If that blocks too, the node leaves the cluster, which continues without it. It joins
+again when the disk responds.
 
-Idle disks are left alone. An event loop that hangs itself is a matter of the cluster driver, whose members must be
-counted out when they are silent.
+Idle disks are not probed. If the event loop itself hangs, the cluster driver must remove the silent member.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ import anyio
 
 logger = logging.getLogger(__name__)
 
-PROBE_FILE = "alive.tmp"  # what a crash leaves of it is removed at the next start
+PROBE_FILE = "alive.tmp"  # the next start removes one that a crash has left
 LIMIT_S_MIN = 4.0  # busy disks need seconds for a flush
-LOOKS = 20  # within the limit
+LOOKS = 20  # checks within the limit
 
 
 def probe(directory: str) -> None:
-    """The disk has answered; whether with success is for others to find out."""
+    """Returns when the disk has responded. Errors are ignored, because other code detects them."""
     path = os.path.join(directory, PROBE_FILE)
     with suppress(OSError):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o660)
@@ -40,28 +39,29 @@ def probe(directory: str) -> None:
 
 
 class DiskWatch:
-    """Of one sheep."""
+    """Watches the disks of one node."""
 
     def __init__(
         self, directories: Callable[[], Sequence[str]], working_s: Callable[[], float], limit_s: float
     ) -> None:
-        """
-        :param directories: those that the sheep uses at the moment, one on each disk.
-        :param working_s: for how long the oldest piece of work has been on a worker thread.
-        :param limit_s: a disk that is silent for so long hangs.
+        """Sets up the watch.
+
+        :param directories: returns the directories in use, one on each disk.
+        :param working_s: returns for how long the oldest job has been on a worker thread.
+        :param limit_s: a disk that does not respond for this long counts as hanging.
         """
         self._directories = directories
         self._working_s = working_s
         self._limit_s = max(limit_s, LIMIT_S_MIN)
-        self._asked: set[str] = set()  # directories that have not answered yet
+        self._asked: set[str] = set()  # directories whose probe has not returned yet
 
     async def run(self, leave: Callable[[str, Callable[[], Awaitable[None]]], None]) -> None:
         """Watches until cancelled.
 
-        :param leave: the cluster, for that reason, until the awaitable returns.
+        :param leave: leaves the cluster for that reason, until the awaitable returns.
         """
         while True:
-            # Work that begins after this look cannot be too long for a disk before the next one.
+            # A job that begins after this check cannot exceed the threshold before the next one.
             await anyio.sleep(max(self._limit_s / LOOKS, self._limit_s / 4 - self._working_s()))
             if self._working_s() < self._limit_s / 4:
                 continue
@@ -69,7 +69,7 @@ class DiskWatch:
             with anyio.move_on_after(self._limit_s * 3 / 4) as scope:
                 await self.answered()
             if not scope.cancelled_caught:
-                await anyio.sleep(self._limit_s / 2)  # long work, and no sign of a disk that hangs
+                await anyio.sleep(self._limit_s / 2)  # a long job, but no disk hangs
                 continue
             hanging = ", ".join(sorted(self._asked))
             leave(f"no answer from {hanging} for {self._limit_s:.0f} s", self.answered)
@@ -80,7 +80,7 @@ class DiskWatch:
         for directory in self._directories():
             if directory not in self._asked:
                 self._asked.add(directory)
-                # Threads of their own: those for work may all be waiting for the disk.
+                # The probes need their own threads, because all worker threads may be waiting for the disk.
                 threading.Thread(target=self._probe, args=(directory,), name="sheepdog-probe", daemon=True).start()
 
     def _probe(self, directory: str) -> None:
@@ -88,6 +88,6 @@ class DiskWatch:
         self._asked.discard(directory)
 
     async def answered(self) -> None:
-        """Every disk that was asked has answered."""
+        """Waits until every probe has returned."""
         while self._asked:
             await anyio.sleep(self._limit_s / LOOKS)

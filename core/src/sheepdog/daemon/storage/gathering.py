@@ -1,16 +1,16 @@
-"""When a group of changes that share one flush is complete.
+"""Decides when a group of changes that share one flush is complete.
 
 A flush costs the same for one change as for many, on the disk and on the CPU: two thread switches, a request to the
-disk, the wake-up of the loop. Changes that arrive while one runs share the next. When a flush takes less time than a
-change takes to come round again (answer, client, next change), most groups would be small: those who were just answered
-miss the flush that begins at that moment. So a group waits until as many changes are in it as are known to be under
-way: those that the last flush answered and those that came meanwhile. It waits ``FLUSHES_WAITED`` times as long as the
-last flush took at most, and never longer than ``WAIT_MAX_S``; whoever waited in vain corrects the expectation. One
-change at a time never waits. A client that sends two changes together and then one that depends on them would wait
-each time, so after a wait that brought nothing a growing number of groups do not wait.
+disk, and the wake-up of the loop. Changes that arrive during a flush share the next one. If a flush is faster than a
+client's round trip, most groups would be small, because the clients that were just answered miss the flush that begins
+at that moment. So a group waits until it has as many changes as are known to be in flight: those that the last flush
+answered, and those that came meanwhile. It waits at most ``FLUSHES_WAITED`` times the duration of the last flush, and
+never longer than ``WAIT_MAX_S``. A wait that times out lowers the expected count. A lone writer never waits. A client
+that sends two changes together and then one that depends on them would wait each time, so after a wait that gains
+nothing, a growing number of groups do not wait.
 
-That expectation holds for writes that take one step. The first write to an object takes two, a creation and a map
-write, and those who were answered come back only after the other step. A group with such a change does not wait.
+The expected count holds for writes that take one step. The first write to an object takes two, a creation and a map
+write, and the clients that were answered return only after the other step. A group with such a change does not wait.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from sheepdog.daemon.runtime.spawner import AsyncFunction
 
 FLUSHES_WAITED = 4
 WAIT_MAX_S = 0.004
-WAIT_MIN_S = 0.0005  # below, the loop's timers are not exact enough to be worth one
+WAIT_MIN_S = 0.0005  # the loop's timers are too coarse for a shorter wait
 TICK_S = 0.001  # of the loop's timers; for less than half of it uvloop does not sleep at all
 HURRIED_MAX = 63  # groups that begin without waiting, after several waits in a row have brought nothing
-IDLE_MAX = 8  # times that the timer looks in vain
+IDLE_MAX = 8  # wake-ups without a waiting group, after which the timer task ends
 
 
 class Gathering:
-    """Groups of changes, one after the other. All methods are called on the event loop."""
+    """Forms the groups for one flush after the other. All methods are called on the event loop."""
 
     def __init__(
         self,
@@ -43,9 +43,10 @@ class Gathering:
         *,
         waits: bool = True,
     ) -> None:
-        """
-        :param start: begins the flush of what is waiting; returns of how many changes. ``ended`` is called later.
-        :param waits: for more changes; not worth it where nothing is really flushed.
+        """Begins without a group.
+
+        :param start: begins the flush of the waiting changes, and returns their number. ``ended`` is called later.
+        :param waits: groups wait for more changes. That is useless if nothing is really flushed.
         """
         self._waits = waits
         self._start = start
@@ -55,22 +56,22 @@ class Gathering:
         self._deferred = False
         self._running = False
         self._timed = False
-        self._deadline = 0.0  # of the group that waits, 0 when none does
+        self._deadline = 0.0  # of the waiting group, or 0 if none waits
         self._waiting = 0
         self._urgent = False
-        self._group = 0  # in the flush that runs
+        self._group = 0  # the number of changes in the running flush
         self._expected = 1
         self._waiting_before = 0  # when the wait began
-        self._backoff = self._hurried = 0  # groups that do not wait: after the next vain wait, and from now on
+        self._backoff = self._hurried = 0  # groups that skip the wait: after the next useless one, and from now on
         self._started = 0.0
-        self._took = 0.0  # the last flush
+        self._took = 0.0  # the duration of the last flush
 
     def hurry(self) -> None:
-        """The next group waits for no further changes. ``add`` follows."""
+        """Makes the next group start without waiting for further changes. ``add`` must follow."""
         self._urgent = True
 
     def add(self, count: int = 1) -> None:
-        """So many more changes are waiting."""
+        """Adds ``count`` waiting changes."""
         self._waiting += count
         if not self._running and not self._deferred:
             # At the end of the pass, so that everything one receive brought is in the group.
@@ -78,7 +79,7 @@ class Gathering:
             self._batcher.defer(self._consider)
 
     def ended(self) -> None:
-        """The flush is over. Called before those are answered whose changes it made durable."""
+        """Records the end of the flush. Called before its changes are acknowledged."""
         self._took = self._clock.monotonic() - self._started
         self._running = False
         self._expected = self._group + self._waiting
@@ -104,7 +105,7 @@ class Gathering:
         self._begin()
 
     async def _wait(self) -> None:
-        """Begins groups whose time has come. One task for many of them: to start one costs more than to wake it up."""
+        """Starts each group at its deadline. One task serves many, because waking it is cheaper than a new one."""
         idle = 0
         while self._deadline or idle < IDLE_MAX:
             left = self._deadline - self._clock.monotonic() if self._deadline else WAIT_MAX_S

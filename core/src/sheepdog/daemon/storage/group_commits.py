@@ -21,7 +21,7 @@ Work: TypeAlias = Callable[[], Any]
 
 
 class GroupCommits:
-    """Of one sheep's store. All methods are called on the event loop."""
+    """The group commits of one node's store. All methods are called on the event loop."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class GroupCommits:
         """Shards that were written, and for which ``add`` has to follow."""
 
     def add(self, keys: Sequence[ShardKey], done: Done) -> None:
-        """``done(result, None)`` when what was written to the shards is durable."""
+        """Calls ``done(result, None)`` when all writes to the shards so far are durable."""
         self.expected.difference_update(keys)
         self._written += keys
         self._waiting.append(done)
@@ -72,7 +72,7 @@ class GroupCommits:
         creations, self._creations = self._creations, []
         created: list[tuple[Exception | None, Any]] = []
         keys, store = tuple(dict.fromkeys(written)), self._store()
-        # A few threads: their flushes of different files ride on the same commit of the file system.
+        # Several threads flush different files, so that these share one commit of the file system.
         count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (store.files_to_flush(keys) + 1) // 2))
         results: list[int] = []
 

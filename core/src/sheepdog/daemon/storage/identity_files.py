@@ -96,7 +96,7 @@ def host_file_path(config: SheepConfig) -> str | None:
 
 
 def forget_host_files(config_file: str) -> None:
-    """A host that is set up anew expects nothing of its directories."""
+    """Removes the host files, because a host that is set up again expects nothing of its directories."""
     for path in glob.glob(f"{glob.escape(config_file)}.*.identity"):
         with suppress(OSError):
             os.unlink(path)

@@ -1,24 +1,22 @@
-"""The write journal (``-j``): what makes small writes durable with one sequential write for all that are waiting.
+"""The write journal (``-j``), which makes all waiting small writes durable with one sequential write.
 
 ``write_log`` uses the journal for the local store. Every change is applied to the page cache and appended to the
-journal; it is durable when its entry is. Entries of concurrent changes leave in one ``O_DSYNC`` write (group commit):
-the first who wants to be sure writes for all. When one of the two files is full the other one takes over, and a
-thread flushes the shards named in the full one, then empties it; a writer that needs it sooner waits.
+journal, and is durable when its entry is. The first thread that commits writes the entries of all concurrent changes
+with one ``O_DSYNC`` write (group commit). When one of the two files is full, the other takes over, and a *cleaner*
+thread flushes the shards that the full one names, and then empties it. A writer that needs that file sooner waits.
 
-Order. Entries of one shard stand in the order of its changes, because a shard has one mutator at a time. Writes in
-place are applied first and journaled then. Creates are journaled first: a new file whose name survives a power loss
-and whose bytes do not would look like an object. Until such a file is made, the journal file with its entry is not
-emptied.
+The entries of one shard are in the order of its changes, because a shard has one writer at a time. A write in place is
+applied first, and journaled then. A creation is journaled first, because a new file whose name survives a power loss
+without its data would look like an object. The journal file with that entry is not emptied until the shard is created.
 
-Changes of erasure-coded strips that may have to be taken back (``write_strips``) are journaled first, together with
-what undoes them: one write makes both durable, before the strip itself is touched. Whatever the journal must know of
-such changes when one file is given up stands at the begin of the other (``strip_memory``). ``small_writes`` is what
-serves strips where there is no journal for everything.
+A change of an erasure-coded shard that may have to be rolled back (``write_strips``) is journaled first, together with
+its undo record. One write makes both durable before the shard is touched. When the other file takes over, it begins
+with all undo state that is still needed (``strip_memory``). Without ``-j``, ``small_writes`` logs these changes.
 
-A shard that is set aside or brought back from there leaves the journal: an entry says that what was journaled before
-must not be replayed. When the journal cannot be written, everything is flushed, the files are removed and the daemon
-goes on without. As long as a disk refuses the flush, the files have what may be nowhere else: they stay, and no change
-counts until the disk is taken out, or until the next start replays them.
+When a shard is marked stale or revived, an entry cancels the replay of its earlier ones. If the journal cannot be
+written, the node flushes all shards, removes the files and continues without it. While a disk refuses that flush, the
+files may have the only copy of some writes. They stay, and no change is acknowledged until the disk is removed, or the
+next start replays them.
 """
 
 from __future__ import annotations
@@ -46,16 +44,16 @@ RETRY_S = 0.1  # after a disk refused to flush
 DEFAULT_SHIFT = 22  # of object sizes
 _UNFLUSHED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, JournalKind.SHARE})
 _CHANGES = _UNFLUSHED | {JournalKind.FORGET}
-_key_of = tuple.__new__  # a third of what the generated constructor takes
-_META_BYTES = 4096  # above what a record has besides the old bytes
-PENDING_MAX = 1024  # entries that nobody waits for
+_key_of = tuple.__new__  # costs a third of the generated constructor
+_META_BYTES = 4096  # an upper limit for the size of a record without the old bytes
+PENDING_MAX = 1024  # uncommitted entries for which no request waits
 
 WriteOut: TypeAlias = Callable[[Sequence[ShardKey], Callable[[], bool]], None]
 """As ``ObjectStore.write_out``."""
 
 
 class Journal:
-    """Two files and the entries on their way to them. Thread-safe; ``add`` never waits for a disk."""
+    """The two files, and the entries that wait to be written. Thread-safe; ``add`` never waits for a disk."""
 
     def __init__(
         self,
@@ -68,7 +66,7 @@ class Journal:
         flush_marks: Callable[[], None] = lambda: None,
         ends: LogEnds | None = None,
     ) -> None:
-        """Both files exist and are empty, but for what ``left`` says of strips.
+        """Creates both files, empty except for the undo state in ``left``.
 
         :param name: of the files.
         :param synced: entries survive power loss, otherwise the end of the process.
@@ -83,7 +81,7 @@ class Journal:
         self._strips = self._collecting(left.strips)
         self._ends = ends = ends or LogEnds(directory, name)
         self._first_place = left.first
-        # Of the last entry that was added. The clock keeps numbers apart from those of logs that are gone.
+        # The number of the last entry. Starting from the clock keeps it apart from those of logs that are gone.
         self._number = max(left.number, ends.highest, time.time_ns() if ends.wanted() else 0)
         replayed = self._number
         ends.emptying((0, 1))
@@ -92,42 +90,42 @@ class Journal:
         self.failed = False
         self.gone = False  # no file is left that could be replayed
         self.entry_bytes_max = size_bytes // 2
-        self._lock = threading.RLock()  # of what follows; held for moments
+        self._lock = threading.RLock()  # guards the following fields; held briefly
         self._news = threading.Condition(self._lock)  # is waited for only while a file is full
         self._pending: list[JournalEntry] = []
         self._writing: list[JournalEntry] = []  # taken from the pending ones, and perhaps in no file's keys yet
         self._applying: set[int] = set()  # entries whose change is not made yet
         self._created: set[ShardKey] = set()  # shards whose last entry is a creation, since the last switch
         self._full: JournalFile | None = None  # waits to be emptied
-        self._cleaner: threading.Thread | None = None  # as long as it looks for full files
-        self._trouble: StoreError | None = None  # why it could not be, for now
-        self._broken: OSError | None = None  # why it never will be
+        self._cleaner: threading.Thread | None = None  # set while the thread runs
+        self._trouble: StoreError | None = None  # why the full file cannot be emptied for now
+        self._broken: OSError | None = None  # why it can never be emptied
         self._unsafe: set[ShardKey] | None = None  # to be flushed before the files are given up
-        self._io = threading.RLock()  # held by who writes; taken before ``_lock``
+        self._io = threading.RLock()  # held by the thread that writes; taken before ``_lock``
         self._durable = 0  # entries up to this number are on stable storage
         self._flush_store: Callable[[Iterable[ShardKey]], None] = lambda _: None
         self._write_out: WriteOut | None = None
         self._flush_marks = flush_marks
         self._marked = self._number  # the marks of the entries up to this one are flushed
         paths = file_paths(directory, name)
-        zeroed = name == JOURNAL  # what the original may replay
+        zeroed = name == JOURNAL  # the original may replay this journal
         self._files = [JournalFile(paths[left.first], size_bytes // 2, synced=synced, zeroed=zeroed)]
-        self._carry(self._files[0])  # before the other file, which says the same, is overwritten
+        self._carry(self._files[0])  # before the other file, which has the same undo state, is overwritten
         try:
             self._files.append(JournalFile(paths[1 - left.first], size_bytes // 2, synced=synced, zeroed=zeroed))
         except ConfigError:
-            if not self._strips.records:  # what is known of strips must not go with the files
+            if not self._strips.records:  # otherwise the files have undo records that are still needed
                 self._remove_files()
             raise
         ends.obsolete_up_to(replayed)
 
     @property
     def made(self) -> Journal:
-        """This journal; a ``SmallWriteLog`` makes its one later."""
+        """This journal. A ``SmallWriteLog`` creates its own only when it is needed."""
         return self
 
     def _place(self, file: JournalFile) -> int:
-        """The number in its name."""
+        """The number in the file's name."""
         return self._first_place ^ (file is not self._files[0])
 
     def _clear(self, file: JournalFile) -> None:
@@ -135,7 +133,7 @@ class Journal:
         file.clear()
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
-        """``flush_store`` makes everything durable that was applied to some shards."""
+        """Sets ``flush_store``, which must make all applied changes of the given shards durable."""
         self._flush_store, self._write_out = flush_store, write_out
 
     @staticmethod
@@ -157,10 +155,10 @@ class Journal:
         size_bytes: int = 0,
         applying: bool = False,
     ) -> int:
-        """An entry is on its way; returns its number, 0 when the journal failed. ``data`` must not change any more.
+        """Queues an entry, and returns its number, or 0 if the journal has failed. ``data`` must not change now.
 
-        :param applying: the change is still to be made; ``applied`` tells when it is. Until then the caller must not
-            commit a later entry, which may need the file that has this one.
+        :param applying: the change is still to be made, and the caller calls ``applied`` afterwards. Until then it must
+            not commit a later entry, which may need the file that has this one.
         """
         with self._lock:
             if self.failed:
@@ -176,9 +174,9 @@ class Journal:
             return number
 
     def forget(self, key: ShardKey) -> None:
-        """Nothing added so far of the shard, which is flushed, removed or set aside, is replayed once this is durable.
+        """Adds an entry that cancels the replay of the shard's earlier ones, once it is durable.
 
-        The shard need not be flushed again before the files are emptied.
+        The shard must be flushed, removed or stale. It need not be flushed again before the files are emptied.
         """
         with self._lock:
             for file in self._files:
@@ -186,16 +184,17 @@ class Journal:
             self.add(JournalKind.FORGET, key)
 
     def applied(self, *numbers: int) -> None:
-        """The changes of entries that were added with ``applying`` are made."""
+        """Records that the changes of these entries, which were added with ``applying``, have been made."""
         with self._lock:
             self._applying.difference_update(numbers)
             if self._full is not None:
                 self._news.notify_all()
 
     def add_strips(self, changes: Sequence[StripChange], redos: Sequence[bool]) -> list[int]:
-        """Entries that undo changes of strips, and with ``redo`` make them; their numbers, 0 where there is none.
+        """Adds undo entries for erasure-coded shards, and returns their numbers, or 0 for a change without one.
 
-        ``applied`` tells when they are made. The entries stand side by side, so that nobody waits for his own.
+        With ``redo``, an entry also has the new data. The caller calls ``applied`` when it has made the changes. The
+        entries are consecutive, so that their commit never waits for the caller's own changes.
         """
         numbers = []
         with self._lock:
@@ -212,43 +211,43 @@ class Journal:
         return numbers
 
     def freed(self) -> list[tuple[ShardKey, int]]:
-        """What stores kept for changes that nobody takes back, whoever replays the entries that were added so far."""
+        """Returns the old contents that the store may release once the entries so far are durable."""
         with self._lock:
             self._strips.drop_complete_exchanges()
             freed, self._strips.freed = self._strips.freed or [], []
             return freed
 
     def not_yet(self, freed: Iterable[tuple[ShardKey, int]]) -> None:
-        """Those entries were not written; the contents are told of again."""
+        """Has the next ``freed`` return these contents again, because the entries were not written."""
         with self._lock:
             self._strips.freed = [*(self._strips.freed or ()), *freed]
 
     def finish_strip(self, record: Record) -> int:
-        """A change that the journal does not make is made; the number of the entry."""
+        """Logs that a change whose entry has no new data is complete, and returns the number of the entry."""
         with self._lock:
             self._strips.finish(record.key, record.number)
             return self.add(JournalKind.DONE, record.key, offset=record.number)
 
     def doubt_strip(self, record: Record) -> int:
-        """A change is about to be taken back: the strip may not have it as a whole any more; number of the entry."""
+        """Logs that a rollback begins, so the shard may have only a part of the change. Returns the entry number."""
         with self._lock:
             self._strips.doubt(record.key, record.number)
             return self.add(JournalKind.DONE, record.key, offset=record.number, create=True)
 
     def meet_primary(self, primary: int, low_water: int) -> None:
-        """Changes of strips are to come from there."""
+        """Logs the low-water mark of a primary that is about to send changes of erasure-coded shards."""
         with self._lock:
             self._strips.mark(primary, low_water)
             self.add(JournalKind.STRIPS, ShardKey(0), pack_known({primary: low_water}, {}))
 
     def keep_strip(self, oid: int, number: int) -> None:
-        """A change of strips was decided to stay."""
+        """Logs the decision that this change of an erasure-coded object stays."""
         with self._lock:
             self._strips.keep(oid, number)
             self.add(JournalKind.STRIPS, ShardKey(0), pack_known({}, {oid: number}))
 
     def drop_strip(self, key: ShardKey) -> int:
-        """The last change of that strip is not taken back any more; the number of the entry, 0 when nothing is new."""
+        """Drops the undo record of the shard. Returns the number of the entry, or 0 if it had no record."""
         with self._lock:
             record = self._strips.records.get(key.oid)
             if record is None or record.key != key:
@@ -257,7 +256,7 @@ class Journal:
             return self.add(JournalKind.DROPPED, key)
 
     def strips(self) -> StripMemory:
-        """What is known of strips, for somebody else to use."""
+        """A copy of the undo state."""
         with self._lock:
             return self._strips.copy()
 
@@ -282,16 +281,16 @@ class Journal:
 
     @property
     def pending(self) -> int:
-        """Entries that are not written yet."""
+        """The number of entries that are not written yet."""
         return len(self._pending)
 
     # ---- writing
 
     def commit(self, number: int | None = None) -> bool:
-        """Entries up to ``number`` (all, by default) are on stable storage; False when the journal failed.
+        """Makes the entries up to ``number`` (by default all) durable. Returns False if the journal has failed.
 
-        :raises StoreError: a disk does not take what must leave the journal before more can enter, or has lost
-            something that only the journal has. May be repeated.
+        :raises StoreError: a disk refuses the flush that would make room in the journal, or has lost data that only the
+            journal has. The call may be repeated.
         """
         if number is None:
             number = self._number
@@ -300,7 +299,7 @@ class Journal:
                 if self.failed:
                     return False
                 if isinstance(self._trouble, StoreDeviceError):
-                    trouble, self._trouble = self._trouble, None  # the cleaner says it again while it is true
+                    trouble, self._trouble = self._trouble, None  # the cleaner sets it again while it persists
                     raise trouble
                 if self._unsafe is not None:
                     self._give_up()
@@ -321,17 +320,17 @@ class Journal:
                     return False
                 finally:
                     self._writing = []
-            # Not under the lock of writing: others need it to learn that they may make changes the full file waits for.
-            with self._lock, suppress(OSError):  # who writes next takes a broken journal out of use
+            # Wait without ``_io``. Other threads need it to commit, before they make changes that the full file awaits.
+            with self._lock, suppress(OSError):  # the next writer takes a broken journal out of use
                 try:
                     self._wait_clean(number)
                 except StoreError:
-                    # Who lent the data is told of the error and may use its buffer again.
+                    # The owner of the data gets the error, and may then reuse its buffer.
                     self._pending = [replace(entry, data=bytes(entry.data)) for entry in self._pending]
                     raise
 
     def ready(self, length: int) -> bool:
-        """Whether ``commit`` of so many bytes more would wait for nobody."""
+        """Whether a ``commit`` with ``length`` more bytes would wait for no other thread."""
         if not self._io.acquire(blocking=False):
             return False
         try:
@@ -343,7 +342,7 @@ class Journal:
             self._io.release()
 
     def _limit_tail(self, batch: list[JournalEntry]) -> None:
-        """At most the last ``TAIL_ENTRIES`` entries stand in for marks that are not flushed."""
+        """Flushes the marks, so that at most the last ``TAIL_ENTRIES`` entries stand in for unflushed ones."""
         if batch and batch[-1].number - self._marked > TAIL_ENTRIES:
             try:
                 self._flush_marks()
@@ -354,7 +353,7 @@ class Journal:
             self._marked = batch[-1].number
 
     def _write(self, batch: list[JournalEntry]) -> bool:
-        """The entries are on stable storage; False when some are pending again because both files are full."""
+        """Writes the entries. Returns False if some are pending again because both files are full."""
         done = 0
         while done < len(batch):
             file = self._files[self._active]
@@ -392,14 +391,14 @@ class Journal:
         return True
 
     def _carry(self, file: JournalFile) -> None:
-        """An empty file begins with what is known of strips: the other one may be emptied."""
+        """Writes the undo state at the start of an empty file, so that the other one may be emptied."""
         buffers: list[Buffer] = []
         length = 0
         left_out = 0
         with self._lock:
             known = list(self._strips.snapshot())
             needed = sum(entry_bytes(len(data)) for _, _, data in known)
-            # At least half of it is for what comes.
+            # At least half of the file stays free for new entries.
             room = needed if file.grow(max(file.size_bytes, 2 * needed)) else file.size_bytes // 2
             for kind, key, data in known:
                 if length + entry_bytes(len(data)) > room:
@@ -418,7 +417,7 @@ class Journal:
             file.append(buffers, length)
 
     def _switch(self) -> bool:
-        """The other file takes over and this one is being emptied; False when the other one is not empty yet."""
+        """Switches to the other file, and starts to empty this one. Returns False if the other is not empty yet."""
         with self._lock:
             if self._full is not None:
                 return False
@@ -432,7 +431,7 @@ class Journal:
             return True
 
     def _may_empty(self) -> bool:
-        """All changes in the full file are made, or it need not be emptied any more. Called with the lock."""
+        """Whether all changes in the full file are made, or it need not be emptied. The caller holds the lock."""
         file = self._full
         return file is None or self.failed or all(number > file.last_number for number in self._applying)
 
@@ -446,7 +445,7 @@ class Journal:
         return self.failed or not file.room_for(file.size_bytes // 2)
 
     def _clean(self) -> None:
-        """The thread: empties the full file, then ends."""
+        """The cleaner thread, which empties the full file and then ends."""
         while True:
             with self._lock:
                 while not self._may_empty():
@@ -458,7 +457,7 @@ class Journal:
                 keys = sorted(file.keys)
             if self._write_out is not None and self._trouble is None:
                 self._write_out(keys, self._is_hurried)
-                self._write_out(self._newer_keys(), self._is_hurried)  # the flush would take their pages along
+                self._write_out(self._newer_keys(), self._is_hurried)  # the flush would write their pages too
             try:
                 self._flush_store(keys)
             except StoreError as error:
@@ -473,7 +472,7 @@ class Journal:
                 self._clear(file)
             except OSError as error:
                 with self._lock:
-                    self._broken = error  # who writes next takes the journal out of use
+                    self._broken = error  # the next writer takes the journal out of use
                     self._cleaner = None
                     self._news.notify_all()
                 return
@@ -481,13 +480,13 @@ class Journal:
                 self._full = None
                 self._trouble = None
                 self._cleaner = (
-                    None  # the thread lives on for a moment, and whoever waited may fill the next file in it
+                    None  # the thread runs for another moment, in which a waiting writer may fill the next file
                 )
                 self._news.notify_all()
                 return
 
     def _fail(self, error: OSError, batch: Iterable[JournalEntry]) -> None:
-        """No journal any more: everything is flushed, and nothing of it can be replayed over what comes."""
+        """Takes the journal out of use. All shards are flushed, and no entry can be replayed over later writes."""
         logger.error("journal: %s; continuing without a journal", error)
         with self._lock:
             self._unsafe = {key for file in self._files for key in file.keys}
@@ -497,9 +496,9 @@ class Journal:
         self._give_up()
 
     def _give_up(self) -> None:
-        """Everything is flushed, and the files are gone.
+        """Flushes all shards, and removes the files.
 
-        :raises StoreError: a disk does not take it. The files stay, and this is to be tried again.
+        :raises StoreError: a disk refuses the flush. The files stay, and the caller must retry.
         """
         with self._lock:
             assert self._unsafe is not None, "the journal failed"
@@ -516,9 +515,9 @@ class Journal:
     # ---- the end
 
     def empty(self) -> None:
-        """Everything is flushed to the shards themselves; nothing would be replayed.
+        """Flushes all changes to the shards themselves, and empties the files.
 
-        :raises StoreError: a disk did not take it; the journal still has it.
+        :raises StoreError: a disk has refused the flush, and the journal still has the changes.
         """
         while self.commit():
             with self._io:
@@ -533,7 +532,7 @@ class Journal:
                         self._fail(error, ())
                     return
             try:
-                with self._lock:  # not under the lock of writing, see ``commit``
+                with self._lock:  # without ``_io``, see ``commit``
                     self._wait_clean()
             except OSError as error:
                 with self._io:
@@ -541,7 +540,7 @@ class Journal:
                 return
 
     def reset(self) -> None:
-        """What was journaled so far is not replayed: the store was emptied."""
+        """Discards all entries, because the store was wiped."""
         with self._io:
             with self._lock:
                 self._pending = []
@@ -558,7 +557,7 @@ class Journal:
                 self._fail(error, ())
 
     def _wait_clean(self, number: int | None = None) -> None:
-        """No file waits to be emptied, or that entry is durable. Called with the lock, which is given up meanwhile."""
+        """Waits until no file is full, or that entry is durable. The caller holds the lock, which this releases."""
         while self._full is not None and (number is None or number > self._durable):
             if self._broken is not None:
                 raise self._broken
@@ -568,7 +567,7 @@ class Journal:
             self._news.wait()
 
     def finish(self) -> None:
-        """A clean end: the shards have everything. The files are gone, unless the next start has a rollback to do."""
+        """Flushes all shards at a clean stop, and removes the files unless the next start has a rollback to do."""
         keep = any(record.undoing for record in self.strips().records.values())
         try:
             if keep:
@@ -581,7 +580,7 @@ class Journal:
         self.close(remove=not keep)
 
     def _keep_only_strips(self) -> None:
-        """As ``empty``, but the files still have what is known of strips, at every moment."""
+        """As ``empty``, but the files keep the undo state at every moment."""
         if not self.commit():
             return
         with self._lock:
@@ -593,9 +592,9 @@ class Journal:
             self._wait_clean()
 
     def close(self, *, remove: bool) -> None:
-        """No file is open.
+        """Closes the files.
 
-        :param remove: the files are gone too: for after ``empty``.
+        :param remove: also removes them, which is safe after ``empty``.
         """
         with self._io:
             if self.failed:
@@ -611,7 +610,7 @@ class Journal:
                     file.close()
         cleaner = self._cleaner
         if cleaner is not None:
-            cleaner.join()  # or it would empty a file that somebody else reads by now
+            cleaner.join()  # otherwise it could empty a file that a successor is already reading
 
     def _remove_files(self) -> None:
         self.gone = True

@@ -1,10 +1,10 @@
-"""The two files of a write journal: made, appended to, emptied, replayed and removed.
+"""Creates, appends to, empties, replays and removes the two files of a write journal.
 
-Both have half of the journal's size. One is appended to while the other is empty or being emptied; names, sizes and
-the layout of entries are those of the original (docs/reference/on-disk.md#journal), which replays what we leave and the
-other way round. A file is emptied by overwriting what was used with zeros instead of making it anew: its blocks stay
-allocated, so that an append needs no more than its own bytes to become durable. Where only we replay it, the first
-entry alone is overwritten; what else is left is of an earlier *use*, and entries say of which use they are.
+Each has half of the journal's size. One is appended to while the other is empty or being emptied. Names, sizes and the
+layout of entries are those of the original (docs/reference/on-disk.md#journal), so each program replays the other's
+journal. A file is emptied by overwriting its used part with zeros, instead of creating it again. Its blocks stay
+allocated, so an append has to flush only its own bytes. In a log that the original never replays, only the first entry
+is overwritten. The rest then belongs to an earlier *use* of the file, and each entry names its use.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ VECTOR_MAX = 1024  # buffers of one writev, IOV_MAX
 ZEROS = bytes(1 << 20)
 AHEAD_BYTES = len(ZEROS)
 TAIL_ENTRIES = 128  # at the end of the small-write log, which stand in for their objects' marks
-HEADER_PART_BYTES = 572  # of an inode, as much as names its block size
+HEADER_PART_BYTES = 572  # the beginning of an inode, up to the field with its block size
 
 
-JOURNAL = "journal_file"  # what the original calls them
-SMALL_WRITES = "strip_log"  # a journal of erasure-coded strips, and of small writes to whole copies
+JOURNAL = "journal_file"  # the original's name for the files
+SMALL_WRITES = "strip_log"  # the log of erasure-coded shards, and of small writes to replicas
 _DISCARD = (
     "To give up this node's newest writes, move the files journal_file[01] and strip_log[01] away. Start the other "
     "nodes first, and wait until the cluster runs without this one, so that their replicas count"
@@ -64,15 +64,15 @@ def file_paths(directory: str, name: str = JOURNAL) -> tuple[str, str]:
 
 
 def left_journal(directory: str, name: str = JOURNAL) -> bool:
-    """A former run left a journal in this directory."""
+    """Whether an earlier run has left a journal in this directory."""
     return any(os.path.exists(path) for path in file_paths(directory, name))
 
 
 @dataclass(slots=True)
 class Left:
-    """What a former run left in a journal, besides what was replayed.
+    """The state that a replay finds in a journal, besides the changes that it applies.
 
-    :param first: number of the file to be overwritten first, because the other one says all that it says of strips.
+    :param first: the number of the file to overwrite first, because the other one has all of its undo state.
     :param number: of the last entry.
     :param tail: the objects of the last ``TAIL_ENTRIES`` entries that change a replica.
     """
@@ -87,10 +87,10 @@ class JournalFile:
     """One of the two files. Not thread-safe."""
 
     def __init__(self, path: str, size_bytes: int, *, synced: bool = True, zeroed: bool = True) -> None:
-        """The file exists with all its space, and is empty.
+        """Creates the file, empty and with all its space.
 
-        :param synced: what is appended is on stable storage; otherwise in the page cache.
-        :param zeroed: nothing is left in it when it is emptied: for those who replay it and know no ``use``.
+        :param synced: appends reach stable storage, and not only the page cache.
+        :param zeroed: ``clear`` erases all entries, for a reader that does not know ``use``.
         :raises ConfigError: the directory is missing, there is no space, or another sheep uses the file.
         """
         self.path = path
@@ -120,18 +120,18 @@ class JournalFile:
         except OSError as error:
             os.close(self._fd)
             with suppress(OSError):
-                os.unlink(path)  # the part of it that was reserved
+                os.unlink(path)  # frees the space that was allocated
             raise ConfigError(
                 f"cannot reserve {size_bytes} bytes for the journal file {path} ({error.strerror})"
             ) from error
         self._direct = DirectAppender.of(self._fd) if synced and not zeroed and not size_bytes % PAGE_BYTES else None
 
     def room_for(self, length: int) -> bool:
-        """Whether so many bytes fit behind what is there."""
+        """Whether ``length`` more bytes fit into the file."""
         return self.end + length <= self.size_bytes
 
     def grow(self, size_bytes: int) -> bool:
-        """There is space for so many bytes until the file is emptied; False when the disk has none."""
+        """Enlarges the file to ``size_bytes`` until it is emptied. Returns False if the disk has no space."""
         if size_bytes > self.size_bytes:
             try:
                 os.posix_fallocate(self._fd, 0, size_bytes)
@@ -142,9 +142,9 @@ class JournalFile:
         return True
 
     def append(self, buffers: Sequence[bytes | bytearray | memoryview], length: int) -> None:
-        """The buffers, ``length`` bytes together, are behind what was there (on stable storage, if ``synced``).
+        """Appends the buffers, which have ``length`` bytes in all. They are durable if the file is ``synced``.
 
-        :raises OSError: they may be there in part.
+        :raises OSError: they may have been written in part.
         """
         end = self.end + length
         ahead = self._ahead(end)
@@ -171,24 +171,24 @@ class JournalFile:
                     part = [memoryview(b"".join(part))[written:]]
 
     def _ahead(self, end: int) -> int:
-        """How many zeros go with an append up to ``end``.
+        """The number of zeros to write after an append that ends at ``end``.
 
-        Space that is reserved and was never written is marked as such, and the first write to it changes that mark: the
-        flush has to commit the journal of the file system, too, which costs as much again. So what is written for the
-        first time is written with plenty behind it, and most appends change nothing but their own bytes.
+        The file system marks preallocated space as unwritten, and the first write to it changes that mark. The flush
+        then has to commit the file system's journal too, which doubles its cost. So such a write is padded with many
+        zeros, and most appends change only their own bytes.
         """
         if not self._synced or end <= self._allocated:
             return 0
         return min(AHEAD_BYTES, self.size_bytes - end)
 
     def clear(self) -> None:
-        """The file holds no entry; all that it held are applied.
+        """Empties the file. All its entries must have been applied.
 
-        The first one goes first: without it none of the others counts. Were they given up in any other order, a crash
-        on the way could leave an old entry of some bytes and not the newer one.
+        The first entry is erased first, because without it no other counts. In any other order, a crash could leave an
+        old entry for some bytes without the newer one.
         """
         if self.end:
-            fd = os.open(self.path, os.O_WRONLY | os.O_CLOEXEC)  # not flushed piece by piece, as the other one would
+            fd = os.open(self.path, os.O_WRONLY | os.O_CLOEXEC)  # without O_DSYNC, which would flush each piece
             try:
                 self._zero(fd, 0, min(UNIT_BYTES, self.end))
                 if self._zeroed and self.end > UNIT_BYTES:
@@ -213,7 +213,7 @@ class JournalFile:
         os.close(self._fd)
 
     def remove(self) -> None:
-        """The file is gone."""
+        """Closes the file, and removes it durably."""
         self.close()
         remove_path(self.path)
         sync_directory(os.path.dirname(self.path))
@@ -229,7 +229,7 @@ def _lock(fd: int, path: str) -> None:
 
 
 def refuse_if_used(directory: str) -> None:
-    """No running sheep has its journal in this directory.
+    """Checks that no running sheep has its journal in this directory.
 
     :raises ConfigError: one has.
     """
@@ -237,7 +237,7 @@ def refuse_if_used(directory: str) -> None:
         try:
             fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         except OSError:
-            continue  # there is none, or who opens it next tells what the matter is
+            continue  # the file is absent, or the next open reports the error
         try:
             _lock(fd, path)
         finally:
@@ -257,13 +257,13 @@ def replay(
     ends: LogEnds | None = None,
     sparse: bool = False,
 ) -> int:
-    """The store has, on stable storage, what the journal in ``directory`` says; returns how many entries were applied.
+    """Applies the journal in ``directory`` durably to the store, and returns the number of applied entries.
 
-    The older file comes first. What was cut short, or is wrong by its checksum, is left out. Repeating it is harmless.
-    The files are left as they are.
+    The older file comes first. Entries that are truncated or fail their checksum are skipped. The replay is idempotent,
+    and does not change the files.
 
-    :param block_size_shift: of volumes whose inode says none; the original did not note the size of what it created.
-    :param left: is filled with what the next journal has to know.
+    :param block_size_shift: for volumes whose inode names none. The original does not log the size of a new object.
+    :param left: receives the state that the next journal needs.
     :param sparse: all shards are created sparse, as in a thin cluster.
     :raises ConfigError: the journal cannot be read, or the disks have no space for it.
     :raises LogDamaged: as ``read_entries``.
@@ -334,9 +334,9 @@ def _replay_entries(entries: list[JournalEntry], replay: _Replay, left: Left | N
 
 
 def _contents(fd: int, size: int) -> mmap.mmap:
-    """All bytes of the file, in memory that zeros take nothing of.
+    """All bytes of the file, in a mapping in which zeros take no memory.
 
-    Not a map of the file: a disk that does not read would kill the process instead of raising an error.
+    The file itself is not mapped, because a read error would then kill the process instead of raising an exception.
 
     :raises OSError: it cannot be read.
     """
@@ -349,9 +349,9 @@ def _contents(fd: int, size: int) -> mmap.mmap:
 
 
 def _in_use(placed: Sequence[PlacedEntry]) -> list[PlacedEntry]:
-    """What counts of the entries that a file has: those that were added since it was emptied last."""
+    """The entries of a file that were added since it was last emptied."""
     if not placed or (placed[0].at and placed[0].entry.checked):
-        return []  # it was being emptied, or never had more than an entry that was cut short
+        return []  # it was being emptied, or its first entry was truncated
     use = placed[0].entry.use
     return list(takewhile(lambda one: one.entry.use == use, placed))
 
@@ -371,9 +371,9 @@ class _Replay:
         self._sparse = sparse
 
     def run(self, entries: Sequence[JournalEntry], kept: Iterable[tuple[ShardKey, int]] = ()) -> int:
-        """:param kept: contents that may be put back later."""
+        """:param kept: old contents that a later rollback may need."""
         if any(not entry.checked for entry in entries):
-            # The original does not say which strip; a sheep has one of each object.
+            # The original does not log the shard index. A node has only one shard of each object.
             self._strips = {key.oid: key.index for key in self._store.keys() if key.index != REPLICA}  # noqa: SIM118
         begin: dict[ShardKey, int] = {}
         exchanges: dict[ShardKey, tuple[int, Staged]] = {}
@@ -382,14 +382,14 @@ class _Replay:
             if entry.kind is JournalKind.FORGET:
                 begin[key] = position
             if entry.kind in _REPLACED or (entry.kind is JournalKind.STORE and entry.create):
-                exchanges.pop(key, None)  # the shard is not what it became then
+                exchanges.pop(key, None)  # this entry supersedes the exchange
             elif entry.kind is JournalKind.UNDO:
                 staged = StripChange.unpack(key, entry.data).staged
                 if staged is not None:
                     exchanges.pop(key, None)
                     exchanges[key] = position, staged
         for key, (position, _) in exchanges.items():
-            begin[key] = max(position, begin.get(key, -1))  # what came before is not in it
+            begin[key] = max(position, begin.get(key, -1))  # the exchange supersedes earlier entries
         touched: dict[ShardKey, None] = dict.fromkeys(
             self._exchange([staged for _, staged in exchanges.values()], kept)
         )
@@ -403,7 +403,7 @@ class _Replay:
             try:
                 self._apply(key, entry)
             except ObjectNotFound:
-                self._missing += 1  # set aside or removed later
+                self._missing += 1  # the shard was marked stale or removed later
                 continue
             except StoreFull as error:
                 raise ConfigError(
@@ -429,7 +429,7 @@ class _Replay:
             return []
 
     def _refuse_if_last(self, error: StoreError) -> None:
-        """:raises ConfigError: there is one disk, and only the journal has what it should have."""
+        """:raises ConfigError: the failing disk is the only one, and only the journal has the writes."""
         if len(self._store.weights()) == 1:
             raise ConfigError(
                 f"cannot replay the journal: {error}\ncheck the file system of the disk and start again. {_DISCARD}"
@@ -443,7 +443,7 @@ class _Replay:
         except StoreError as error:
             self._refuse_if_last(error)
             logger.error("journal: %s", error)
-            for key in keys:  # what lies on the other disks is safe at least
+            for key in keys:  # flushes at least the shards on the other disks
                 with suppress(StoreError):
                     self._store.sync([key])
 

@@ -1,4 +1,4 @@
-"""What is known in memory of one live shard: its size and the checksums of its blocks."""
+"""The state in memory of one live shard: its size and the checksums of its blocks."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ class KnownSums:
 
     def __init__(self, size: int, sums: array[int] | None, *, saved: bool) -> None:
         self.size = size
-        self.sums = sums  # None: nothing is known
+        self.sums = sums  # None if all are unknown
         self.saved = saved  # they are on disk as well
-        self.changes = 0  # odd while one is under way
-        self.period: object = None  # in which it changed last; None: it rests
+        self.changes = 0  # odd while a change runs
+        self.period: object = None  # that of its last change, or None if it is idle
         self.reading = self.writing = CLOSED  # its file, where the store has that open
 
     @classmethod
     def of(cls, found: Saved) -> KnownSums:
-        """What was read from disk."""
+        """The state for checksums that were read from disk."""
         known = len(found.sums) == block_count(found.size_bytes)
         return cls(found.size_bytes, found.sums if known else None, saved=True)
 
@@ -38,17 +38,20 @@ class KnownSums:
         self.changes += 1
 
     def end_change(self) -> None:
-        """Bytes and sums agree again."""
+        """Ends the change. Data and sums agree again."""
         assert self.changes & 1, "a change of a shard ends that has not begun"
         self.changes += 1
 
     @property
     def memory_bytes(self) -> int:
-        """What this takes."""
+        """The memory that this state takes."""
         return OTHER_BYTES + (0 if self.sums is None else 4 * len(self.sums))
 
     def wrong(self, view: memoryview, offset: int, count: int) -> str:
-        """What is wrong with ``count`` bytes read at ``offset``: whole blocks, but for the last one of the shard."""
+        """Why the ``count`` bytes read at ``offset`` are corrupt; empty if they are not.
+
+        They must be whole blocks, except for the last one of the shard.
+        """
         expected = max(0, min(len(view), self.size - offset))
         if count != expected:
             return f"the file has {offset + count} bytes instead of {self.size}" if count < expected else "it grew"
@@ -62,7 +65,7 @@ class KnownSums:
             whole = count & ~INSIDE
             if sums_of(view[:whole]) == sums[block : block + (whole >> 12)]:
                 view, block, count, offset = view[whole:], block + (whole >> 12), count - whole, offset + whole
-            # Otherwise some are not known, or wrong: one by one.
+            # Otherwise some sums are unknown or wrong, so the blocks are checked one by one.
         for begin in range(0, count, BLOCK_BYTES):
             want = sums[block]
             if want and (xxh3_64_intdigest(view[begin : begin + BLOCK_BYTES]) & MASK or 1) != want:

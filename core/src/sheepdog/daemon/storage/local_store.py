@@ -84,7 +84,7 @@ class LocalStore(ObjectStore):
             engine.choose_disks(self._cluster[1])
 
     def convert(self, engine: ObjectStore) -> None:
-        """Switches to an engine that has the present one as ``StoreOptions.former``. Calls under way stay valid."""
+        """Switches to an engine that has the present one as ``StoreOptions.former``. Running calls stay valid."""
         assert not self.converted, "a store is converted once"
         self._introduce(engine)
         self._use(engine)
@@ -118,7 +118,7 @@ class LocalStore(ObjectStore):
                 self.sync(keys)
 
     def prepare_retiring(self, keys: Sequence[ShardKey], epoch: int) -> None:
-        """Makes once the queries and flushes that ``retire`` would make for each. No shard may change meanwhile."""
+        """Batches the queries and flushes that ``retire`` would make for each shard. None may change meanwhile."""
         for version in (None, epoch):
             self.preload(keys, epoch=version)
         if self.small_writes is not None:

@@ -37,7 +37,7 @@ class LogDamaged(Exception):
 
 
 class LogEnds:
-    """Of one log. Thread-safe."""
+    """The record of one log's ends. Thread-safe."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class LogEnds:
 
     @property
     def highest(self) -> int:
-        """Of the numbers that entries are known to have had."""
+        """The highest number that an entry is known to have had."""
         return max(*self._needed, *self._obsolete)
 
     def counts(self, place: int, path: str, placed: Sequence[PlacedEntry]) -> bool:
@@ -110,7 +110,7 @@ class LogEnds:
         return not NUMBER_MIN <= max((one.entry.number for one in placed), default=0) <= self._obsolete[place]
 
     def appended(self, place: int, number: int) -> None:
-        """That file durably has the entry with this number."""
+        """Records that the file durably has the entry with this number."""
         with self._lock:
             self._needed[place] = number
             begins = not self._entered and number >= self._retry_at and self.wanted()
@@ -120,7 +120,7 @@ class LogEnds:
                 self._list(is_open=os.path.isfile(self._path))
 
     def emptying(self, places: Sequence[int], obsolete: int = 0) -> None:
-        """These files are about to lose their entries, which the store has durably.
+        """Records that these files are about to lose their entries, which the store has durably.
 
         :param obsolete: a copy of such a file whose entries end at this number must never be replayed.
         """
@@ -132,7 +132,7 @@ class LogEnds:
             self._lost = False
 
     def closed(self) -> None:
-        """The files of the log are gone, and the store has all that they had."""
+        """Records that the files of the log are gone, and that the store has all their changes."""
         with self._lock:
             self._retry_at = 0
             self._list(is_open=False)
@@ -148,7 +148,7 @@ class LogEnds:
             logger.warning("cannot note in the manifest whether %s is in use: %s", self._path, error)
 
     def obsolete_up_to(self, number: int) -> None:
-        """No entry up to this number is in the files any more."""
+        """Records that no entry up to this number is in the files any more."""
         with self._lock:
             self._obsolete = [max(number, former) for former in self._obsolete]
             self._store(durable=False)
@@ -167,7 +167,7 @@ class LogEnds:
         except OSError as error:
             logger.debug("cannot write %s: %s", self._path, error.strerror)
             with suppress(OSError):
-                remove_path(self._path)  # no record is better than one that is ahead of the log
+                remove_path(self._path)  # a missing record is better than one that is ahead of the log
             self._close()
             if self._listed:
                 self._list(is_open=False)

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
 ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE = "recovery.active", "recovery.intents", "recovery.removed"
-NOTES = (ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE)  # of changes under way, so only a crash needs them
+NOTES = (ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE)  # about changes in flight, so they matter only after a crash
 JOURNAL_PLACE = "journal_place"  # among the logs, but without a record of its end
 
 _changing = threading.Lock()  # both logs of a node share the file
@@ -70,9 +70,9 @@ def open_logs(base: str) -> dict[str, str] | None:
 
 
 def note_log(base: str, name: str, directory: str | None) -> None:
-    """The manifest durably says where the log is, as ``open_logs`` does. ``None`` says that it has no entries.
+    """Records durably where the log is, in the form of ``open_logs``. ``None`` says that it has no entries.
 
-    :raises OSError: it may say what it said before.
+    :raises OSError: the manifest may have its previous content.
     :raises ConfigError: as ``open_logs``.
     """
     with _changing:

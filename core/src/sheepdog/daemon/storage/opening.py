@@ -1,7 +1,7 @@
-"""Opens the local store of a process: its engine, its checksums, and a journal or a log of small writes.
+"""Opens the local store of a process: its engine, its checksums, and a journal or a small-write log.
 
-The first store gets what a crash left before it serves a read: the log of small writes, then the journal,
-which may be of a former run with other options. Only then does a new journal or log begin.
+Before the first store serves a read, the node replays what a crash has left: the small-write log, and then the journal,
+which may be from an earlier run with other options. Only then does a new journal or log begin.
 """
 
 from __future__ import annotations
@@ -55,18 +55,18 @@ class LocalStores:
         open_plugin: OpenPlugin,
         mark: Callable[[Iterable[int]], None] = lambda _: None,
     ) -> None:
-        """The store of that name is open in ``first`` and has what a crash left.
+        """Opens the store of that name as ``first``, and replays the logs into it.
 
-        :param disk_config: what ``storedir`` has, ``None`` before the first format.
-        :param started_ns: since 1970. Object files that changed before without our doing lose their checksums.
+        :param disk_config: the config in ``storedir``, or ``None`` before the first format.
+        :param started_ns: since 1970. Object files that another program has changed before lose their checksums.
         :param mark: durably marks objects whose replicas may differ after a crash (``recovery.notes``).
-        :raises ConfigError: the disks cannot be used, or what was left cannot be read.
+        :raises ConfigError: the disks cannot be used, or a log cannot be read.
         """
         logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
         by_disk = config.vnode_mode is VnodeMode.DISK
         self._small_writes = small_writes = SmallWriteLog(config.base, synced=not config.nosync)
         self._disks = disks = usable_disks(config.disks, config.base)
-        # Small writes to fast disks are not to wait for a slower one, nor to depend on it after a loss of power.
+        # Small writes to fast disks must not wait for a slower one, nor depend on it after a power loss.
         small_writes.of_copies &= same_device(config.base, disks)
         if by_disk and len(disks) > NODE_DISKS_MAX:
             raise ConfigError(f"{len(disks)} disks; with --disk-vnodes a sheep has at most {NODE_DISKS_MAX}")
@@ -121,7 +121,7 @@ class LocalStores:
 
     @property
     def has_lost(self) -> bool:
-        """Damage may have cost shards that recovery has not brought back yet."""
+        """Whether damage may have cost shards that recovery has not restored yet."""
         return self.first.integrity is not None and self.first.integrity.has_lost
 
     def _refuse_absent_journal(self, config: SheepConfig) -> None:
@@ -139,7 +139,7 @@ class LocalStores:
         return self._latest.commits is not None
 
     def _restore_sums(self, config: SheepConfig, checksums: Checksums, engine: OrderedCommits) -> None:
-        """The shards that were busy at a crash have checksums. Those that a damaged log has left outdated fail them."""
+        """Restores the checksums of shards that were busy at a crash. Those that lack a logged write fail them."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
         skips = config.journal is not None and config.journal.skip
         if not (skips and self._alone):
@@ -210,7 +210,7 @@ class LocalStores:
         return self._open_packs(former, replacing=False, converting=True)
 
     def finish(self, store: ObjectStore) -> None:
-        """A clean end: ``store``, which is in use, has everything and is closed."""
+        """Flushes the logs into ``store``, which is the one in use, and closes it. For a clean stop."""
         if self._journal is not None:
             self._journal.finish()
             if self._journal.gone:
@@ -233,15 +233,15 @@ def start_journal(
     ends: LogEnds | None = None,
     sparse: bool = False,
 ) -> Journal | None:
-    """What a crash left in the journal is in the store, and an empty journal is ready if ``config`` asks for one.
+    """Replays a journal that a crash has left, and returns a new one if ``config`` asks for it.
 
-    Without ``-j`` a journal that is found in the base directory is replayed and removed: what was acknowledged must
-    not be lost because an option was left out.
+    Without ``-j``, a journal in the base directory is replayed and removed, so that leaving out the option loses no
+    acknowledged write.
 
-    :param block_size_shift: the cluster's default, 0 where it is not known.
-    :param left: what is known of strips already; more is added.
-    :param leaving: called with it before files that are not used any more are removed.
-    :raises ConfigError: the directory is missing, full or another sheep's, or what was left cannot be replayed.
+    :param block_size_shift: the cluster's default, or 0 if it is unknown.
+    :param left: the undo state so far, to which the replay adds.
+    :param leaving: is called with that state before files that are no longer used are removed.
+    :raises ConfigError: the directory is missing, full or another sheep's, or the journal cannot be replayed.
     """
     left = left or Left()
     options = config.journal

@@ -22,7 +22,7 @@ MIGRATED_MAX = 8192  # files in one call, which takes a second or two
 
 
 class SavedSums:
-    """Of one store. Its methods are those of ``ChecksumFiles``, and as thread-safe."""
+    """The saved checksums of one store. Its methods are those of ``ChecksumFiles``, and as thread-safe."""
 
     def __init__(self, files: ChecksumFiles) -> None:
         self._files = files
@@ -51,7 +51,7 @@ class SavedSums:
         return found
 
     def intact(self, keys: Sequence[ShardKey]) -> dict[ShardKey, Saved]:
-        """Of those live shards whose records in the engine are valid without any further look."""
+        """The checksums of those live shards whose records in the engine are valid without a further check."""
         records = {} if self._engine is None or self._has_files else self._engine.load_many_checksums(keys)
         found = ((key, unpack_saved(record, key, self._files.generation)) for key, record in records.items())
         return {key: saved for key, saved in found if saved is not None and not saved.modified_ns}
@@ -72,7 +72,7 @@ class SavedSums:
             if self._save_record(key, what, epoch if is_stale else None):
                 return True
         if not (saved := self._files.save(key, what, epoch)):
-            self._files.drop(key, epoch)  # a part of it
+            self._files.drop(key, epoch)  # it may be written in part
         return saved
 
     def save_all(self, shards: Mapping[ShardKey, Saved]) -> set[ShardKey]:
@@ -115,7 +115,7 @@ class SavedSums:
                 self._drops += 1
 
     def removing(self, keys: Iterable[ShardKey]) -> None:
-        """The live shards are about to be removed, which removes their records too."""
+        """Drops the files of live shards that are about to be removed. The engine removes their records itself."""
         for key in keys if self._has_files else ():
             self._files.drop(key)
 
@@ -131,9 +131,9 @@ class SavedSums:
             self._flushed = drops  # a thread that comes late can only lower it
 
     def migrate(self, lock: AbstractContextManager[object]) -> None:
-        """Moves some files into the engine. One call at a time.
+        """Moves some files into the engine. One call may run at a time.
 
-        :param lock: under which all others save checksums, and drop them before a change.
+        :param lock: the one under which other threads save checksums, and drop them before a change.
         """
         engine, files = self._engine, self._files
         if engine is None or not files.in_use:

@@ -1,9 +1,9 @@
-"""The local store as the data path sees it: callbacks, order per shard, group commit.
+"""The local store as the data path sees it, with callbacks, ordered changes for each shard, and group commit.
 
-What the page cache can answer runs inline on the event loop: reads that ``try_read_into`` answers, but for the largest,
-and writes of up to ``INLINE_BYTES_MAX``. Everything else goes to worker threads. A shard that a worker is changing has
-a *lane*: later changes to it wait there in order, so the store sees one mutator per shard. Durable writes are put into
-the page cache at once, and a flush follows, which is shared by all that arrive in time (``group_commits``).
+Work that the page cache can answer runs inline on the event loop: all but the largest reads that ``try_read_into``
+answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads. A shard that a worker is changing
+has a queue in ``_lanes``, where later changes wait in order, so the store sees one writer for each shard. A durable
+write goes to the page cache at once, and then shares a flush with all that arrive in time (``group_commits``).
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 INLINE_BYTES_MAX = 64 * 1024
-ASIDE_BYTES_MIN = 2 << 20  # of a read that is worth another core, while the loop sends the one before
-# Of strips being changed at a time, small ones and large ones: the journal has room for more than all of them, so that
-# nobody who has an entry in one of its files waits for that file to be emptied.
+ASIDE_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
+# Limits for the small and the large changes of erasure-coded shards in flight. The journal has room for more than all
+# of them, so no writer with an entry in one of its files waits for that file to be emptied.
 SMALL_BYTES_MAX = 2 << 20
 SMALL_COUNT_MAX = 256
 LARGE_BYTES_MAX = 8 << 20
@@ -66,17 +66,17 @@ class Shards:
         before_flush: Callable[[], None] = lambda: None,
         before_log: Callable[[], None] = lambda: None,
     ) -> None:
-        """
-        :param durable: answers to writes mean that the bytes survive power loss.
-        :param direct: the store writes past the page cache, so that no write to a data object may run inline.
-        :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
+        """Wraps the store. With ``durable``, acknowledged writes survive power loss.
+
+        :param direct: the store bypasses the page cache, so no write to a data object may run inline.
+        :param device_failed: is called for each disk error, and returns whether a disk is left for a retry.
         :param before_flush: flushes what must be durable before the data is.
         :param before_log: as ``before_flush``, without the marks for which the small-write log stands in.
         """
         self.before_flush = before_flush
         self.before_log = before_log
         self.replaced: Callable[[], None] = _nothing
-        """Called when the store, or its engine, is another one."""
+        """Called when the store or its engine has been replaced."""
         self.durable = durable
         self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
@@ -93,26 +93,26 @@ class Shards:
         self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
         self._strips: deque[tuple[StripChange, Done]] = deque()
         self._large_strips: deque[tuple[StripChange, Done]] = deque()
-        self._large_bytes = 0  # that are being written
-        self._strips_deferred = False  # a look at the large ones
+        self._large_bytes = 0  # of the large changes in flight
+        self._strips_deferred = False  # ``_start_large_strips`` is scheduled
         self._small_strips = Gathering(self._start_small_strips, batcher, clock, spawn, waits=durable)
-        # Recovery sets these: shards that must not be used yet, and what it has to know.
+        # Recovery sets these: the gate for shards that must not be used yet, and its notifications.
         self.gate: Callable[[ShardKey], bool] | None = None
         self.removed: Callable[[ShardKey], None] = _nothing
         self.created: Callable[[ShardKey], None] = _nothing
         self.touched: Callable[[ShardKey], None] = _nothing
-        """Told before a change that may create or remove the live shard."""
+        """Called before a change that may create or remove the live shard."""
         self.damaged: Callable[[], None] = _nothing
         """Called when a request has met a disk that waits for its repair."""
         self.corrupt: Callable[[ShardCorrupt], None] = _note
-        """Told of every shard that was read and is not what was stored, also by those who read past this class."""
+        """Called for each shard that a read finds corrupt, also by code that reads the store directly."""
         self.in_repair: Callable[[ShardKey], bool] = lambda _: False
         """Whether the shard is corrupt, and another node may still replace it."""
         self.suspects: Callable[[Collection[ShardKey]], set[ShardKey]] = lambda _: set()
         """Those of the live shards that are known to be damaged, or that known damage may include. Reads nothing."""
 
     def replace(self, store: LocalStore) -> None:
-        """Another store or engine takes over (format, conversion). Work under way still ends on the old one."""
+        """Switches to another store or engine (format, conversion). Running work still ends on the old one."""
         self.store = store
         self._engine = store.commits
         self._checksums = checksums = store.checksums
@@ -127,7 +127,7 @@ class Shards:
         self.replaced()
 
     def busy(self, key: ShardKey) -> bool:
-        """A worker is changing this shard."""
+        """Whether a worker is changing this shard."""
         return key in self._lanes
 
     def changing(self) -> list[ShardKey]:
@@ -146,7 +146,7 @@ class Shards:
     # ---- reads
 
     def read(self, key: ShardKey, offset: int, length: int, done: Done, *, to_send: bool = False) -> None:
-        """``done(SUCCESS, bytes)``; what lies beyond the end of the shard reads as zeros.
+        """Calls ``done(SUCCESS, bytes)``. The range beyond the end of the shard reads as zeros.
 
         :param to_send: the bytes are for the answer to a request, and for nothing else.
         """
@@ -161,7 +161,7 @@ class Shards:
             if result or count == length:
                 done(result, None if result else buffer)
             elif not self._gated(key, done):
-                self._read(key, offset, buffer, done)  # on the loop no small write comes between
+                self._read(key, offset, buffer, done)  # on the loop, no small write can come between
 
         self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
@@ -215,7 +215,7 @@ class Shards:
     # ---- changes
 
     def write(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
-        """Bytes of an existing shard are replaced."""
+        """Writes to an existing shard."""
         result = self.try_write(key, offset, data)
         if result is None:
             if len(data) <= INLINE_BYTES_MAX:
@@ -228,9 +228,9 @@ class Shards:
             self.commit(key, done)
 
     def try_write(self, key: ShardKey, offset: int, data: Buffer, look: Look | None = None) -> int | None:
-        """Bytes of an existing shard are replaced, if that waits for nothing. ``None``: it would, and is for ``write``.
+        """Writes to an existing shard if that needs no waiting. Otherwise returns ``None``, and ``write`` follows.
 
-        The data path's short cut past callbacks. Where answers mean durable data, ``commit`` has to follow.
+        This is the fast path without callbacks. If writes are durable, ``commit`` has to follow.
         """
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
@@ -291,7 +291,7 @@ class Shards:
             self.commit(key, done)
 
     def discard(self, key: ShardKey, offset: int, length: int, done: Done) -> None:
-        """Bytes of an existing shard are zeros, which need no space."""
+        """Zeroes a range of an existing shard, and frees its space."""
         if not self._gated(key, done):
             work = partial(self.store.discard, key, offset_bytes=offset, length_bytes=length, durable=False)
             self._change(key, work, partial(self._commit_change, key, done))
@@ -299,7 +299,7 @@ class Shards:
     def create(
         self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, *, only_new: bool = False
     ) -> None:
-        """The shard exists with ``size`` bytes, zeros but for ``data``.
+        """Creates the shard with ``size`` bytes, which are zeros except for ``data``.
 
         :param only_new: a shard that exists stays as it is, and the result is AGAIN.
         """
@@ -400,20 +400,20 @@ class Shards:
         return self.durable and self._engine is not None
 
     def create_in_group(self, key: ShardKey, work: Work, done: Done) -> None:
-        """``work()`` creates the shard, quickly and without a flush. It shares the next group commit and its thread.
+        """Runs ``work()`` on the thread of the next group commit. It creates the shard, quickly and unflushed.
 
-        The caller has the shard's lane.
+        The caller must be at the head of the shard's queue.
         """
         self._commits.add_creation(key, work, done)
 
     def remove(self, key: ShardKey, done: Done) -> None:
-        """The shard is gone; NO_OBJ if there was none."""
+        """Removes the shard. The result is NO_OBJ if there was none."""
         self.removed(key)
         store, durable, before_flush = self.store, self.durable, self.before_flush
 
         def work() -> None:
             if durable:
-                before_flush()  # should the removal last and the note of it not, somebody's old copy could come back
+                before_flush()  # the record of the removal must be durable first, or an old replica could come back
             store.remove(key)
             if durable:
                 store.sync((key,))
@@ -421,7 +421,7 @@ class Shards:
         self._change(key, work, done)
 
     def remove_many(self, keys: Iterable[ShardKey], done: Done) -> None:
-        """None of the shards exists. Those that nobody is changing share a thread and a commit with other batches."""
+        """Removes the shards. Those that no worker is changing share a thread and a commit with other batches."""
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
             (busy if key in self._lanes else free).append(key)
@@ -454,17 +454,17 @@ class Shards:
         self.submit(work, finished)
 
     def run(self, key: ShardKey, work: Work, done: Done) -> None:
-        """``work()`` runs on a worker thread as a change of this shard."""
+        """Runs ``work()`` on a worker thread, in the shard's queue."""
         self.touched(key)
         self._change(key, work, done)
 
     def occupy(self, key: ShardKey, start: Callable[[Done], None], done: Done, *, alters: bool = True) -> None:
-        """``start(finish)`` is a change of this shard in several steps, which ends with ``finish(result, value)``.
+        """Queues a change of several steps, which begins with ``start(finish)`` and ends with ``finish``.
 
         :param alters: the content may become one that the object has not had before.
         """
 
-        def finish(result: int, value: Any) -> None:  # Any: whatever it comes to
+        def finish(result: int, value: Any) -> None:  # Any: the value of the change
             with self._batcher:
                 self._leave_lane(key)
                 done(result, value)
@@ -479,7 +479,7 @@ class Shards:
         start(finish)
 
     def run_each(self, keys: Iterable[ShardKey], work: Callable[[list[ShardKey]], object], done: Done) -> None:
-        """``work(some)`` runs as a change of those shards: once for all idle ones, and once for each busy one."""
+        """Runs ``work(some)`` in the queues of the shards: once for all idle ones, and once for each busy one."""
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
             self.touched(key)
@@ -522,10 +522,10 @@ class Shards:
         else:
             del self._lanes[key]
 
-    # ---- strips
+    # ---- erasure-coded shards
 
     def write_strip(self, change: StripChange, done: Done) -> None:
-        """Bytes of a strip are replaced; where the store has a journal they can be put back, even after a crash."""
+        """Writes to an erasure-coded shard. With a log, the write can be rolled back even after a crash."""
         key = change.record.key
         if self.gate is not None and self._gated(key, done):
             return
@@ -543,9 +543,9 @@ class Shards:
             self._add_strip(change, done)
 
     def stage(self, key: ShardKey, data: Buffer, done: Callable[[Staged | None], None]) -> None:
-        """``data`` lies ready to be all of the shard, if it is as large and the store can do that.
+        """Stages ``data`` as the shard's next content, if it has the shard's size and the store supports that.
 
-        Nobody need have the shard's lane. Trouble comes up again, and is reported, by whoever writes in place then.
+        This bypasses the shard's queue. After an error the caller writes in place, which meets and reports it.
         """
         store, durable = self.store, self.durable
         if store.log is None:
@@ -580,7 +580,7 @@ class Shards:
         self._change(key, work, done)
 
     def _add_strip(self, change: StripChange, done: Done) -> None:
-        """``change`` has its shard's lane."""
+        """Schedules a change that is at the head of its shard's queue."""
         if change.size_bytes <= INLINE_BYTES_MAX:
             self._strips.append((change, done))
             self._small_strips.add()
@@ -594,7 +594,7 @@ class Shards:
             self._batcher.defer(self._start_large_strips)
 
     def _start_large_strips(self) -> None:
-        """Each on a thread of its own."""
+        """Starts the waiting large changes, each on a thread of its own."""
         self._strips_deferred = False
         while self._large_strips:
             size = self._large_strips[0][0].size_bytes
@@ -604,7 +604,7 @@ class Shards:
             self._submit_strips([self._large_strips.popleft()])
 
     def _start_small_strips(self) -> int:
-        """They go together, one batch at a time."""
+        """Starts the next batch of small changes, and returns its size. One batch runs at a time."""
         batch: list[tuple[StripChange, Done]] = []
         size = 0
         while self._strips and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
@@ -615,7 +615,7 @@ class Shards:
         changes = [change for change, _ in batch]
         if store.ready_for(changes):
             results = store.write_strips(changes)
-            # At the end of the pass: the caller counts these as under way now.
+            # Deferred to the end of the pass, because the caller counts these as in flight now.
             self._batcher.defer(lambda: self._strips_written(batch, None, results))
         else:
             self._submit_strips(batch)
@@ -649,7 +649,7 @@ class Shards:
                 done(self._failed(failure) if failure else 0, None)
 
     def submit(self, work: Work, done: Done) -> None:
-        """``work()`` runs on a worker thread, in no order."""
+        """Runs ``work()`` on a worker thread, outside of any shard's queue."""
 
         def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
             with self._batcher:
@@ -658,7 +658,7 @@ class Shards:
         self._executor.submit(work, finished)
 
     def commit(self, key: ShardKey, done: Done) -> None:
-        """``done(result, None)`` when what was written to the shard is durable; flushes are shared."""
+        """Calls ``done(result, None)`` when all writes to the shard so far are durable. Flushes are shared."""
         self._commits.add((key,), done)
 
     def commit_all(self, keys: Sequence[ShardKey], done: Done) -> None:
@@ -678,7 +678,7 @@ class Shards:
 
     def _failed(self, error: Exception) -> int:
         if isinstance(error, StoreDeviceError):
-            # With the last disk this sheep leaves, and others have the data: trying again helps in any case.
+            # A retry always helps: without its last disk this node leaves, and other nodes have the data.
             self.disk_failed(error)
             return Result.NETWORK_ERROR
         if isinstance(error, ShardCorrupt):

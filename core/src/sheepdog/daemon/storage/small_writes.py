@@ -1,27 +1,27 @@
-"""Small changes without ``-j``: a log of the store's own, for strips and for whole copies.
+"""The small-write log, which a node without ``-j`` uses for erasure-coded shards and for small changes of replicas.
 
-*Strips.* A change of a strip in place needs what was there before, so that it can be taken back. A small one is logged
-with its old and its new bytes: one sequential write for all that are waiting, and the strip itself is flushed when a
-file of the log is full. Of a large one the old bytes are logged, then the strip is written and flushed. With ``-n``
-nothing is flushed: the entries lie in the page cache, where the death of the process leaves them.
+*Erasure-coded shards.* A change in place needs the old content, so that it can be rolled back. A small change is logged
+with its old and new bytes, in one sequential write for all that are waiting. The shard itself is flushed when a file of
+the log is full. For a large change the old bytes are logged, and then the shard is written and flushed. With ``-n``
+nothing is flushed, and the entries lie in the page cache, which outlives the process.
 
-*Whole copies.* A small write is made in the page cache and then logged; it is durable when its entry is. That costs one
-flush for all that are waiting, instead of one for each object. With ``-n`` copies are not logged. A larger write goes
-*past* the log: the copy itself is flushed. Where the log has changes of the copy that a replay would make again, the
-log is told to forget them when the copy has them.
+*Replicas.* A small write is made in the page cache and then logged, and is durable when its entry is. That costs one
+flush for all that are waiting, instead of one for each object. With ``-n`` replicas are not logged. A larger write goes
+*past* the log, which means that the replica itself is flushed. If the log has earlier changes of that replica, an entry
+cancels their replay after the flush.
 
 *New replicas in a thin cluster.* One with little data is logged like a write, and one that shares the blocks of a
-snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces
-one with logged writes is logged first, and made then.
+snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces one
+with logged writes is logged first, and made then.
 
 *Marks.* An object's mark (``recovery.notes``) must be durable before its change is, or the replicas could stay
 different after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks
 their objects. So a commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas
 themselves always does.
 
-The files (``strip_log0`` and ``strip_log1`` in the base directory, a name older than their second use) are made with
-the first such change, and gone after a clean end, unless a rollback is still due. Whatever else happens to a shard (it
-is made anew, removed, set aside) sees to it that nothing logged of it is replayed later.
+The files are ``strip_log0`` and ``strip_log1`` in the base directory. They are created at the first such change, and
+removed at a clean stop unless a rollback is still due. Replacing a shard, removing it or marking it stale cancels the
+replay of its entries.
 """
 
 from __future__ import annotations
@@ -48,28 +48,26 @@ from sheepdog.model.journal_entry import JournalKind, entry_bytes
 logger = logging.getLogger(__name__)
 
 LOG_BYTES = 64 << 20  # both files
-ROOM_BYTES = 1 << 30  # must be free for a log that only copies want
-REDO_BYTES_MAX = 64 << 10  # of one strip; above, flushing the strip costs less than writing it twice
-COPY_BYTES_MAX = 16 << 10  # of a write to a whole copy; above, a group commit of the copies costs less
+ROOM_BYTES = 1 << 30  # must be free to create a log that only replicas need
+REDO_BYTES_MAX = 64 << 10  # of one shard's change; above this, flushing the shard costs less than writing it twice
+COPY_BYTES_MAX = 16 << 10  # of a write to a replica; above this, a group commit of the replicas costs less
 INLINE_BYTES_MAX = 64 << 10
 
 
 class SmallWriteLog:
-    """The journal of strips and of small writes, made when it is needed. Thread-safe."""
+    """The journal for erasure-coded shards and small writes, which is created at its first use. Thread-safe."""
 
     def __init__(self, directory: str, *, synced: bool, size_bytes: int = LOG_BYTES) -> None:
-        """
-        :param synced: entries survive power loss, otherwise the end of the process.
-        """
+        """:param synced: entries survive power loss, and not only the end of the process."""
         self._directory = directory
         self.synced = synced
         self.of_copies = synced
-        """Small writes to whole copies are logged, too."""
+        """Whether small writes to replicas are logged too."""
         self._size_bytes = size_bytes
         self._lock = threading.Lock()
         self._made: Journal | None = None
         self._given_up = False
-        self._scarce: bool | None = None  # not looked at yet
+        self._scarce: bool | None = None  # whether space is short; None until it is checked
         self._flush: Callable[[Iterable[ShardKey]], None] = _flush_nothing
         self._write_out: WriteOut | None = None
         self.flush_marks: Callable[[], None] = lambda: None
@@ -77,7 +75,7 @@ class SmallWriteLog:
         self.ends = LogEnds(directory, SMALL_WRITES)
 
     def replay(self, store: ObjectStore, *, block_size_shift: int, sparse: bool = False) -> None:
-        """What a crash left is in the store, and in ``left``.
+        """Replays the log that a crash has left into the store, and fills ``left``.
 
         :raises ConfigError: it cannot be read, or there is no space.
         """
@@ -88,7 +86,7 @@ class SmallWriteLog:
         )  # fmt: skip
 
     def begin(self, left: Left | None = None) -> None:
-        """What was left, here or (``left``) in a journal for everything, is in the new log, if it is anything.
+        """Creates the log at once if an old one or undo state is left. ``left`` has that state from a journal.
 
         :raises ConfigError: there is no space.
         """
@@ -98,7 +96,7 @@ class SmallWriteLog:
             self._made = self._make()
 
     def give_up(self) -> None:
-        """What a crash left is older than what is in the store: something else, the original for one, has used it."""
+        """Renames a crashed run's log, which is outdated because another program has used the store since."""
         for path in file_paths(self._directory, SMALL_WRITES):
             if os.path.exists(path):
                 os.rename(path, f"{path}.unused")
@@ -106,7 +104,7 @@ class SmallWriteLog:
                                self._directory, path, path)  # fmt: skip
 
     def remove(self) -> None:
-        """No file is there; for after something else has taken over what they say."""
+        """Removes the files, after a journal has taken over their undo state."""
         self.ends.emptying((0, 1), self.left.number)
         journal_files.remove_replayed(self._directory, SMALL_WRITES, self.left)
         self.ends.closed()
@@ -120,7 +118,7 @@ class SmallWriteLog:
         return made
 
     def _cramped(self) -> bool:
-        """Whole copies can do without a log, and do where it would take space that objects may need soon."""
+        """Whether space is too short for a log of replicas, which can do without one."""
         if self._scarce is None:
             status = os.statvfs(self._directory)
             self._scarce = status.f_bavail * status.f_frsize < ROOM_BYTES
@@ -129,13 +127,13 @@ class SmallWriteLog:
         return self._scarce
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
-        """``flush_store`` makes durable what was applied to some shards. A log that is not synced never calls it."""
+        """Sets ``flush_store``, which makes the given shards durable. A log that is not synced never calls it."""
         self._flush, self._write_out = (flush_store, write_out) if self.synced else (_flush_nothing, None)
         if self._made is not None:
             self._made.serve(self._flush, self._write_out)
 
     def strips(self) -> StripMemory:
-        """What is known of strips."""
+        """The undo state of the erasure-coded shards."""
         return self.left.strips if self._made is None else self._made.strips()
 
     @property
@@ -144,7 +142,7 @@ class SmallWriteLog:
         return self._made
 
     def get(self, *, for_copies: bool = False) -> Journal | None:
-        """The journal; ``None`` when there cannot be one, or only copies want it and space is scarce."""
+        """The journal; ``None`` if it cannot be created, or if only replicas need it and space is short."""
         with self._lock:
             if self._made is None and not self._given_up and not (for_copies and self._cramped()):
                 try:
@@ -328,7 +326,7 @@ class SmallWrites(StripLog):
         journal = self._log.get(for_copies=True) if self._log.of_copies else None
         logged = journal is not None and journal.mentions(key)
         if journal is not None and len(data) <= (REDO_BYTES_MAX if logged else COPY_BYTES_MAX):
-            # Past the log, what follows logged changes costs a flush of the copy and a note that the log forgets it.
+            # Bypassing the log after logged changes would cost a flush of the replica, and an entry to cancel them.
             self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
             self._logged(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
             return
@@ -339,7 +337,7 @@ class SmallWrites(StripLog):
         """Follows a change of a replica that is not logged. :param logged: the log has older changes of it."""
         if logged:
             self._log.flush_marks()  # no entry stands in for the mark of this change
-            self._checked.sync((key,))  # with what was logged, which is not to be replayed over these bytes
+            self._checked.sync((key,))  # includes the logged changes, which must not be replayed over these bytes
             self._forget_copy(key)
         elif not durable:
             self._note_past(key)
@@ -366,9 +364,9 @@ class SmallWrites(StripLog):
         if not (
             journal is not None
             and (len(data) <= COPY_BYTES_MAX or journal.mentions(key))
-            and journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes)  # lent
+            and journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes)  # the caller reuses it
         ):
-            self._note_past(key)  # whoever flushes it makes a log
+            self._note_past(key)  # the next ``sync`` flushes it, and creates the log
         return True
 
     def remove(self, key: ShardKey) -> None:
@@ -440,7 +438,7 @@ class SmallWrites(StripLog):
         journal = self._log.made if self._log.of_copies else None
         return journal is not None and not journal.failed
 
-    # ---- strips
+    # ---- erasure-coded shards
 
     def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
         if self._log.get() is None:
@@ -456,13 +454,13 @@ class SmallWrites(StripLog):
             if not self._checked.ready(change.record.key):
                 return False
             length += change.size_bytes
-        # Old bytes, and what is around them in an entry.
+        # The entries have the old bytes, and a header and trailer each.
         return length <= INLINE_BYTES_MAX and journal.ready(length + len(changes) * entry_bytes(4096))
 
     def _before_unjournaled(self, key: ShardKey) -> None:
         if self._log.synced and self._journal.mentions(key):
             self._checked.sync([key])
-            self._journal.add(JournalKind.FORGET, key)  # goes with what undoes the change
+            self._journal.add(JournalKind.FORGET, key)  # is committed together with the undo entry
 
     def _redo(self, change: StripChange) -> bool:
         return self._log.synced and change.size_bytes <= REDO_BYTES_MAX

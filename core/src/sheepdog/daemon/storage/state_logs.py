@@ -21,7 +21,7 @@ def _paths(base: str, name: str) -> tuple[Path, Path]:
 
 
 def read_log(base: str, name: str) -> list[bytes]:
-    """The contents of those that can be read."""
+    """The contents of the file and of its copy, as far as they can be read."""
     found = []
     for path in _paths(base, name):
         try:
@@ -34,7 +34,7 @@ def read_log(base: str, name: str) -> list[bytes]:
 
 
 def write_log(base: str, name: str, data: bytes, *, more: bool) -> None:
-    """``data`` is durable, behind what the file has (``more``) or in its place.
+    """Durably appends ``data`` to the file (``more``), or replaces the file with it.
 
     :raises OSError: the file has what it had before, unless even that cannot be restored.
     """
@@ -48,7 +48,7 @@ def write_log(base: str, name: str, data: bytes, *, more: bool) -> None:
         _append(copy, data, flush=False)
     except OSError:
         with suppress(OSError):
-            remove_path(copy)  # it must not go on after a gap
+            remove_path(copy)  # it must not continue after a gap
 
 
 def _append(path: Path, data: bytes, *, flush: bool) -> None:

@@ -73,7 +73,7 @@ class StorePath:
 
 
 def parse_path(argument: str = DEFAULT_PATH) -> StorePath:
-    """``BASE`` or ``BASE,DISK,...`` taken apart. Looks at no file, except to resolve symbolic links of BASE.
+    """Splits ``BASE`` or ``BASE,DISK,...``. Reads no file, except to resolve the symbolic links of BASE.
 
     Disks are made absolute but keep their symbolic links, because objects are placed by the path as it was given.
     """
@@ -84,7 +84,7 @@ def parse_path(argument: str = DEFAULT_PATH) -> StorePath:
 
 
 def create_directory(path: str) -> None:
-    """The directory exists. Made if only its last component was missing.
+    """Creates the directory if only its last component is missing.
 
     :raises ConfigError: anything else is missing or in the way.
     """
@@ -97,7 +97,7 @@ def create_directory(path: str) -> None:
 
 
 def is_base(path: str) -> bool:
-    """The directory is some sheep's base: it holds config and epochs."""
+    """Whether the directory is the base of some sheep, which means that it has a config and epochs."""
     return os.path.exists(os.path.join(path, "config")) and os.path.exists(os.path.join(path, "epoch"))
 
 
@@ -138,7 +138,7 @@ def usable_disks(disks: Sequence[str], base: str) -> tuple[str, ...]:
 
 
 def same_device(base: str, disks: Iterable[str]) -> bool:
-    """All these directories exist, and are on the file system of ``base``."""
+    """Whether all these directories exist, and are on the file system of ``base``."""
     try:
         device = os.stat(base).st_dev
         return all(os.stat(path).st_dev == device for path in disks)
@@ -168,7 +168,7 @@ class StoreDirectory:
     # ---- the lock
 
     def lock(self) -> None:
-        """This process alone uses the directory until ``unlock`` or its end. Not inherited by a fork.
+        """Locks the directory for this process until ``unlock`` or its end. A fork does not inherit the lock.
 
         :raises ConfigError: another process has it, or the file cannot be made.
         """
@@ -189,13 +189,13 @@ class StoreDirectory:
         self._lock_fd = fd
 
     def unlock(self) -> None:
-        """Others may use the directory. The file stays. Harmless without the lock."""
+        """Releases the lock, if it is held. The file stays."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
 
     def prepare(self) -> None:
-        """The sub-directories exist, what an interrupted write left is gone, and damaged files are restored.
+        """Creates the subdirectories, removes the remains of interrupted writes, and restores damaged files.
 
         :raises ConfigError: they cannot be made, or a file is inaccessible. Later readers would take it for lost.
         """
@@ -223,8 +223,8 @@ class StoreDirectory:
     def read_config(self, *, upgrade: bool = False) -> DiskConfig | None:
         """The config file; ``None`` before the first format.
 
-        :param upgrade: ``-u`` was given, so it is not what to advise.
-        :raises ConfigError: unreadable, or of another format version.
+        :param upgrade: ``-u`` was given, so the error must not advise it.
+        :raises ConfigError: it is unreadable, or of another format version.
         """
         raw = self._read(_CONFIG)
         if not raw:
@@ -237,7 +237,7 @@ class StoreDirectory:
             raise
 
     def write_config(self, config: DiskConfig) -> None:
-        """The config file holds ``config``."""
+        """Replaces the config file."""
         with self._config_lock:
             thin = bool(config.flags & ClusterFlag.THIN)
             if thin != os.path.isdir(os.path.join(self.base, COPIES)):
@@ -273,12 +273,12 @@ class StoreDirectory:
             return None
 
     def write_epoch(self, epoch: int, record: EpochRecord) -> None:
-        """The epoch file holds ``record``."""
+        """Writes the file of that epoch."""
         self._reserve.fill()  # it may have been used up, and there may be space again
         self._write(_epoch_name(epoch), record.pack(self._mode))
 
     def remove_epochs(self, after: int = 0) -> None:
-        """No epoch file with a number above ``after`` is left."""
+        """Removes the files of all epochs above ``after``."""
         doomed = [epoch for epoch in self.epochs() if epoch > after]
         self._remove_epoch_copies(after)
         # From the newest, so that a crash in the middle leaves a log without gaps.
@@ -294,7 +294,7 @@ class StoreDirectory:
         return self._read_replaceable(_KNOWN_VOLUMES)
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
-        """``data`` stands behind what was written before (``more``), or in its place."""
+        """Appends ``data`` to the file (``more``), or replaces the file with it."""
         if not more:
             self._write(_KNOWN_VOLUMES, data)
             return
@@ -312,7 +312,7 @@ class StoreDirectory:
         return self._read_replaceable("redundancy")
 
     def write_codings(self, data: bytes) -> None:
-        """``data`` is on disk, in the place of what was written before."""
+        """Replaces the file ``redundancy``."""
         self._write("redundancy", data)
 
     def read_features(self) -> bytes:
@@ -320,7 +320,7 @@ class StoreDirectory:
         return self._read_replaceable("features")
 
     def write_features(self, data: bytes) -> None:
-        """``data`` is on disk, in the place of what was written before."""
+        """Replaces the file ``features``."""
         self._write("features", data)
 
     def read_settings(self) -> bytes:
@@ -328,11 +328,11 @@ class StoreDirectory:
         return self._read_replaceable("settings")
 
     def write_settings(self, data: bytes) -> None:
-        """``data`` is on disk, in the place of what was written before."""
+        """Replaces the file ``settings``."""
         self._write("settings", data)
 
     def remove_settings(self) -> None:
-        """Nothing that ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written is left."""
+        """Removes the files of ``write_settings``, ``write_codings`` and ``write_known_volumes``."""
         for name in ("settings", "redundancy", _KNOWN_VOLUMES):
             with suppress(OSError):  # the next start tries again
                 remove_copy(self.base, name)
@@ -345,7 +345,7 @@ class StoreDirectory:
         return read_log(self.base, _METADATA)
 
     def write_metadata(self, data: bytes, *, more: bool) -> None:
-        """``data`` is on disk, behind what was written before (``more``) or in its place."""
+        """Durably appends ``data`` to the metadata log (``more``), or replaces the log with it."""
         try:
             self._reserve.use(lambda: write_log(self.base, _METADATA, data, more=more))
         except OSError as error:
@@ -353,7 +353,7 @@ class StoreDirectory:
             raise ConfigError(f"cannot write {os.path.join(self.base, _METADATA)}: {error.strerror}") from error
 
     def write_identity(self, data: bytes) -> None:
-        """``data`` is the content of the identity file (``identity_files``)."""
+        """Replaces the identity file (``identity_files``)."""
         self._write(IDENTITY_FILE, data)
 
     # ---- the store this node prefers
@@ -364,7 +364,7 @@ class StoreDirectory:
         return (unpack_store_name(raw[:_NODE_CONFIG_BYTES]) or None) if raw else None
 
     def write_node_config(self, store: str) -> None:
-        """This node prefers ``store`` to the cluster's from its next start on."""
+        """Makes this node use ``store`` instead of the cluster's, from its next start on."""
         self._write("node_config", pack_store_name(store).ljust(_NODE_CONFIG_BYTES, b"\0"))
 
     # ---- files
@@ -378,7 +378,7 @@ class StoreDirectory:
             raise ConfigError(f"cannot read {os.path.join(self.base, name)}: {error.strerror}") from error
 
     def _read_replaceable(self, name: str) -> bytes:
-        """For what the other members know too. Such a file must stop neither this node nor the cluster."""
+        """Reads a file whose content the other members also have. An error must not stop the node or the cluster."""
         try:
             return self._read(name) or b""
         except ConfigError as error:
@@ -393,7 +393,7 @@ class StoreDirectory:
             raise ConfigError(f"cannot write {os.path.join(self.base, name)}: {error.strerror}") from error
 
     def _protect(self, *, thin: bool) -> None:
-        """In a thin cluster, each file is intact and has a copy. Other programs may change a classic directory."""
+        """Gives each file of a thin node a copy, and restores damaged ones. Other programs may change a classic one."""
         copies = os.path.join(self.base, COPIES)
         with suppress(OSError):
             if not thin:
@@ -416,20 +416,20 @@ def _epoch_name(epoch: int) -> str:
     return f"epoch/{epoch_file_name(epoch)}"
 
 
-# ---- is what the store says compatible with how the sheep was started?
+# ---- whether the stored state fits the options of this start
 
 
 def _nothing(*_: object) -> None:
-    """Nobody wants to know."""
+    """A callback that ignores its arguments."""
 
 
 def check_config(config: DiskConfig, *, fixed_vnodes: bool, gateway: bool, mode: VnodeMode = VnodeMode.NODE) -> None:
-    """The store was used in the way that is asked for now: the same vnode mode, and the same strategy.
+    """Checks that the store was last used with the same vnode mode and the same strategy.
 
-    Unformatted stores always pass. The strategy means nothing to gateways, the mode does: they have epoch files too.
+    Unformatted stores always pass. Gateways ignore the strategy, but not the mode, because they have epoch files too.
 
     :param fixed_vnodes: ``-V`` was given.
-    :raises ConfigError: it was not.
+    :raises ConfigError: the mode or the strategy differs.
     """
     if not config.ctime:
         return
@@ -444,10 +444,10 @@ def check_config(config: DiskConfig, *, fixed_vnodes: bool, gateway: bool, mode:
 
 
 def check_vnodes(records: Iterable[EpochRecord], me: NodeId, vnodes: int) -> None:
-    """The fixed number of vnodes is that of the previous run.
+    """Checks that the fixed number of vnodes is that of the previous run.
 
     :param records: epoch records, newest first; the first one with this node decides.
-    :raises ConfigError: it is another.
+    :raises ConfigError: it differs.
     """
     for record in records:
         for node in record.nodes:

@@ -1,9 +1,9 @@
-"""What a holder remembers of changes of erasure-coded strips, and how it is written into a journal.
+"""The undo state that a node keeps for its erasure-coded shards, and its encoding in a journal.
 
-One *record* for each object, of its last change: what the bytes of the strip were before. Beside them, what tells a
-complete change from one that died half-way: low-water marks of the primaries that made the changes, and decisions (see
-``striped_undo``). The event loop has one memory to answer from. A journal has another one that says what it must keep:
-when one of its files is given up, the other begins with a ``snapshot``.
+Each object has one undo *record*, with the shard's bytes from before the last change. The low-water marks of the
+primaries and the recorded decisions distinguish a complete change from an interrupted one (see ``striped_undo``). The
+event loop answers from one instance of this state. A journal has another one, which says what it must keep: when its
+other file takes over, that begins with a ``snapshot``.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from sheepdog.model.journal_entry import JournalEntry, JournalKind
 from sheepdog.model.node import NodeId
 
 RECORDS_MAX = 1 << 16
-RECORD_BYTES_MAX = 64 << 20  # of old strips together; beyond, those of complete changes go first
+RECORD_BYTES_MAX = 64 << 20  # of all old bytes; above this, the records of complete changes are dropped
 KEPT_MAX = 1 << 14
-MARKS_MAX = 1 << 10  # primaries, one more for each of their starts
+MARKS_MAX = 1 << 10  # one for each start of each primary
 NODE_PACKED_BYTES = 40
 COUNT_MASK = 0xFFFFFFFF
 
-# number, epoch, start of the primary, its low-water mark, pieces, holders, flags
+# number, epoch, start of the primary, its low-water mark, count of pieces, count of nodes, flags
 _RECORD = Struct("<QIIIHBB")
-# The entry makes the change as well; the strip is as after it; it was one of whole contents, whose names follow;
-# its rollback has begun.
+# The flags: the entry also has the new data; the shard has the whole change; the change exchanged the whole content,
+# and the numbers of both contents follow; its rollback has begun.
 _REDO, _WHOLE, _EXCHANGE, _UNDOING = 1, 2, 4, 8
 _PIECE = Struct("<QI")
 _PAIR = Struct("<QQ")
 _COUNTS = Struct("<II")
 
 _NAMES = Struct("<QQ")
-Pieces = tuple[tuple[int, Buffer], ...]  # (offset, bytes) of one strip
+Pieces = tuple[tuple[int, Buffer], ...]  # (offset, bytes) within one shard
 
 
 def _size_of(pieces: Pieces) -> int:
     size = 0
-    for _, data in pieces:  # asked ten times for each change, mostly of one piece: a generator costs more than it adds
+    for _, data in pieces:  # called ten times for each change, mostly for one piece, so a generator would be slower
         size += len(data)
     return size
 
 
 class Record(NamedTuple):
-    """What a strip was before one change of its object."""
+    """The undo record of one change of an erasure-coded shard."""
 
     number: int
     epoch: int
     start: int  # of the process that made the change: seconds since 1970, or any other count that grows
     key: ShardKey
     pieces: Pieces
-    holders: tuple[NodeId, ...]  # all that the change was sent to
-    whole: bool = True  # the strip is as after the change; otherwise it may be half-way
-    exchange: Staged | None = None  # without pieces: the store keeps what the whole strip was
+    holders: tuple[NodeId, ...]  # all nodes that the change was sent to
+    whole: bool = True  # the shard has the whole change; otherwise it may have a part
+    exchange: Staged | None = None  # in place of pieces: the store keeps the shard's whole old content
     undoing: bool = False  # a rollback has begun. Other nodes may have finished theirs, so the change can never stay
 
     @property
@@ -63,14 +63,14 @@ class Record(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the old strip that are kept."""
+        """The number of old bytes that are kept."""
         return _size_of(self.pieces)
 
     def pack(self, low_water: int, new: Pieces = (), *, redo: bool = False) -> bytes:
-        """As the data of a journal entry.
+        """Encodes the record as the data of a journal entry.
 
-        :param new: what the pieces are after the change, if the entry is to make it as well.
-        :param redo: the entry is to make the exchange.
+        :param new: the pieces after the change, if a replay is to apply it as well.
+        :param redo: a replay is to make the exchange.
         """
         head = (self.number, self.epoch, self.start, low_water & COUNT_MASK)
         flags = (_REDO if new or redo else 0) | (_WHOLE if self.whole else 0) | (_EXCHANGE if self.exchange else 0)
@@ -95,12 +95,12 @@ def unpack_nodes(data: Buffer, at: int, count: int) -> tuple[NodeId, ...]:
 
 
 class StripChange(NamedTuple):
-    """A change of one strip: what undoes it, what the primary says with it, and the new bytes."""
+    """A change of one erasure-coded shard: its undo record, the primary's low-water mark, and the new bytes."""
 
     record: Record
     low_water: int
     pieces: Pieces
-    staged: Staged | None = None  # instead of pieces: the new content of the whole strip
+    staged: Staged | None = None  # in place of pieces: the new content of the whole shard
     discards: bool = False  # the pieces are zeros that need no space
 
     @property
@@ -109,7 +109,7 @@ class StripChange(NamedTuple):
 
     @classmethod
     def unpack(cls, key: ShardKey, data: Buffer) -> StripChange:
-        """What is in the data of a journal entry, which has passed its checksum; new bytes only if they are there."""
+        """Decodes the data of a verified journal entry. The result has new bytes only if the entry has."""
         number, epoch, start, low_water, piece_count, holder_count, flags = _RECORD.unpack_from(data)
         at = _RECORD.size
         places = [_PIECE.unpack_from(data, at + index * _PIECE.size) for index in range(piece_count)]
@@ -131,26 +131,26 @@ class StripChange(NamedTuple):
 
 
 class StripMemory:
-    """Records and what is known to be complete. Not thread-safe."""
+    """The undo records, and the knowledge of which changes are complete. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.records: dict[int, Record] = {}  # by oid, the change that was noted last at the end
+        self.records: dict[int, Record] = {}  # by oid, in the order in which they were added
         self.marks: dict[int, int] = {}  # upper half of a number -> every smaller count is complete
         self.kept: dict[int, int] = {}  # oid -> the last change that was decided to stay
         self.freed: list[tuple[ShardKey, int]] | None = None
-        """Contents that stores kept for records that are gone, where somebody looks here now and then."""
+        """If a caller collects them: the old contents that the store has kept for dropped records."""
         self._exchanges: dict[int, None] = {}  # objects whose records are of whole contents
         self._bytes = 0
 
     def note(self, record: Record, low_water: int) -> None:
-        """A change begins, and replaces the one before of the same object, which is complete or decided upon."""
+        """Records a change that begins. It replaces the object's previous one, which is complete or decided."""
         self.mark(record.number >> 32, low_water)
         before = self.records.get(record.key.oid)
         if before is not None and before.number == record.number:
-            # A file of the journal that began while the entry was on its way says it twice.
+            # A journal file that began while the entry was pending has it twice.
             self._bytes -= before.size_bytes
         elif before is not None:
-            # Whoever has only that one may ask for it when this change was taken back.
+            # A node that has only the previous change may ask about it after this one is rolled back.
             self.keep(record.key.oid, before.number)
         self.records[record.key.oid] = record
         if record.exchange is not None:
@@ -165,28 +165,28 @@ class StripMemory:
                 self.drop(other.key.oid)
 
     def mark(self, primary: int, low_water: int) -> None:
-        """Every change of that primary with a smaller count is complete."""
-        before = self.marks.pop(primary, None)  # those that were heard of last come last
+        """Records that every change of that primary with a smaller count is complete."""
+        before = self.marks.pop(primary, None)  # moves the primary to the end of the eviction order
         if before is not None and (before - low_water) & COUNT_MASK < 0x80000000:
-            low_water = before  # a change that took longer to be noted says less than one after it
+            low_water = before  # a delayed change must not lower the mark
         self.marks[primary] = low_water
         if len(self.marks) > MARKS_MAX:
             del self.marks[next(iter(self.marks))]
 
     def finish(self, key: ShardKey, number: int) -> None:
-        """The strip is as after that change."""
+        """Records that the shard has the whole change."""
         record = self.records.get(key.oid)
         if record is not None and record.key == key and record.number == number:
             self.records[key.oid] = record._replace(whole=True)
 
     def doubt(self, key: ShardKey, number: int) -> None:
-        """The strip is being taken back, so it may be half-way from now on."""
+        """Records that a rollback has begun, so the shard may have only a part of the change."""
         record = self.records.get(key.oid)
         if record is not None and record.key == key and record.number == number:
             self.records[key.oid] = record._replace(whole=False, undoing=True)
 
     def drop(self, oid: int) -> None:
-        """No change of the object can be taken back."""
+        """Drops the object's record, so that its last change cannot be rolled back."""
         record = self.records.pop(oid, None)
         if record is not None:
             self._bytes -= record.size_bytes
@@ -196,13 +196,13 @@ class StripMemory:
                     self.freed.append((record.key, record.exchange.old))
 
     def drop_complete_exchanges(self) -> None:
-        """Nothing is kept for changes that are known to be complete."""
+        """Drops the records of the exchanges that are known to be complete."""
         for oid in list(self._exchanges):
             if self._is_obsolete(self.records[oid]):
                 self.drop(oid)
 
     def keep(self, oid: int, number: int) -> None:
-        """The change stays, and so does the one that is on record of that object."""
+        """Records the decision that the change stays, and drops the object's undo record."""
         self.drop(oid)
         self.kept.pop(oid, None)
         if len(self.kept) >= KEPT_MAX:
@@ -210,7 +210,7 @@ class StripMemory:
         self.kept[oid] = number
 
     def complete(self, oid: int, number: int) -> bool:
-        """The change is known to be complete, or was decided to stay."""
+        """Whether the change is known to be complete, or was decided to stay."""
         if self.kept.get(oid) == number:
             return True
         mark = self.marks.get(number >> 32)
@@ -223,7 +223,7 @@ class StripMemory:
     # ---- in a journal
 
     def take(self, entry: JournalEntry) -> None:
-        """What an entry of a journal says, in the order of the entries."""
+        """Applies a journal entry. The caller passes the entries in their order."""
         if entry.kind is JournalKind.UNDO:
             change = StripChange.unpack(ShardKey(entry.oid, entry.index), entry.data)
             self.note(change.record, change.low_water)
@@ -241,7 +241,7 @@ class StripMemory:
                 self.keep(oid, number)
 
     def snapshot(self) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
-        """Entries that say all of this again. Records of complete changes are given up first."""
+        """Yields entries that restore this state. Drops the records of complete changes first."""
         for record in list(self.records.values()):
             if self._is_obsolete(record):
                 self.drop(record.key.oid)
@@ -251,7 +251,7 @@ class StripMemory:
             yield JournalKind.UNDO, record.key, record.pack(self.marks.get(record.number >> 32, 0))
 
     def copy(self) -> StripMemory:
-        """Another memory of the same things."""
+        """An independent copy of this state."""
         made = StripMemory()
         made.records, made.marks, made.kept = dict(self.records), dict(self.marks), dict(self.kept)
         made._bytes, made._exchanges = self._bytes, dict(self._exchanges)
@@ -259,7 +259,7 @@ class StripMemory:
 
 
 def pack_known(marks: dict[int, int], kept: dict[int, int]) -> bytes:
-    """Data of an entry that tells marks and decisions."""
+    """The data of an entry with low-water marks and decisions."""
     return _COUNTS.pack(len(marks), len(kept)) + b"".join(
         _PAIR.pack(*pair) for pairs in (marks, kept) for pair in pairs.items()
     )

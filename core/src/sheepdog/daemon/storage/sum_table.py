@@ -1,7 +1,7 @@
-"""What is known of the live shards of a store: in memory while they are in use, on disk while they rest.
+"""Holds the checksums of a store's live shards: in memory while they are in use, and on disk while they are idle.
 
-Whoever changes a shard counts ``KnownSums.changes`` up before and after, and calls ``begin`` if the shard may rest
-(``checksums`` has the idea of it).
+The names here call an idle shard *resting*. A writer increments ``KnownSums.changes`` before and after a change, and
+calls ``begin`` if the shard may be idle. ``checksums`` describes the design.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SAVED_AT_ONCE = 32  # shards in one transaction, for which the first reads and w
 
 
 class SumTable:
-    """Of one store. Thread-safe."""
+    """The checksums of one store. Thread-safe."""
 
     def __init__(
         self,
@@ -44,14 +44,14 @@ class SumTable:
         self._files = files
         self._memory_bytes_max = memory_bytes_max
         self.memory_bytes = 0
-        """That all sums take, those of shards that were pushed out left out."""
+        """The memory that the states in the table take."""
         self.lock = threading.RLock()
-        """Of the table and of what lies on disk; the common case does without."""
+        """Guards the table and the saved checksums. The common case does not take it."""
         self.states: dict[ShardKey, KnownSums] = {}
         self.period = object()
-        """What changes now has it; what changed in it does not rest before it is over."""
+        """The token of the current period. A shard that has changed in it is not idle until it ends."""
         self.distrust = False
-        """Sums on disk are not believed of a shard that changes."""
+        """If set, a shard that changes discards the checksums that it had on disk."""
         self.renewed = renewed
         # Each state is in one of these, the oldest first. A plain dict is slow to find its first key after removals.
         self._changed: OrderedDict[ShardKey, KnownSums] = OrderedDict()
@@ -60,24 +60,24 @@ class SumTable:
     # ---- in memory
 
     def _put(self, key: ShardKey, state: KnownSums) -> None:
-        """With the lock."""
+        """Adds or replaces the state. The caller holds the lock."""
         self.forget(key)
         self.states[key] = self._resting[key] = state
         self.memory_bytes += state.memory_bytes
         self._trim(key)
 
     def _trim(self, key: ShardKey) -> None:
-        """With the lock. What is pushed out before it rested is not known any more, so what rests is first to go."""
+        """Evicts idle shards first, because evicting unsaved checksums loses them. The caller holds the lock."""
         while self.memory_bytes > self._memory_bytes_max and len(self.states) > 1:
             self.forget(next(other for other in chain(self._resting, self._changed) if other != key))
 
     def _note_change(self, key: ShardKey, state: KnownSums) -> None:
-        """With the lock."""
+        """Counts the shard as changed. The caller holds the lock."""
         self._resting.pop(key, None)
         self._changed[key] = state
 
     def forget(self, key: ShardKey) -> None:
-        """Nothing is known of the shard in memory."""
+        """Drops the shard's state from memory."""
         with self.lock:
             state = self.states.pop(key, None)
             if state is not None:
@@ -92,16 +92,16 @@ class SumTable:
                     self.forget(key)
 
     def forget_all(self) -> None:
-        """No shard is left, and no checksum."""
+        """Drops all checksums, in memory and on disk."""
         with self.lock:
             self._files.renew()
             for key in list(self.states):
                 self.forget(key)
 
     def set_sums(self, key: ShardKey, state: KnownSums, sums: array[int] | None) -> None:
-        """The shard has these."""
+        """Sets the shard's checksums."""
         with self.lock:
-            known = self.states.get(key) is state  # otherwise it was pushed out, and its memory is not counted
+            known = self.states.get(key) is state  # otherwise it was evicted, and its memory is not counted
             if known:
                 self.memory_bytes -= state.memory_bytes
             state.sums = sums
@@ -110,13 +110,13 @@ class SumTable:
                 self._trim(key)
 
     def blank(self, key: ShardKey, state: KnownSums) -> array[int]:
-        """The shard has room for sums, of which none is known."""
+        """Gives the shard an array of checksums that are all unknown."""
         sums = array("I", bytes(4 * block_count(state.size)))
         self.set_sums(key, state, sums)
         return sums
 
     def load(self, key: ShardKey) -> KnownSums:
-        """What is known of the live shard, in memory from now on.
+        """The state of the live shard, which is loaded into memory if necessary.
 
         :raises ObjectNotFound: no live shard.
         """
@@ -146,12 +146,12 @@ class SumTable:
     # ---- on disk
 
     def saved(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
-        """What lies on disk of the live shard, or of the stale version of ``epoch``, unless that is void."""
+        """The saved checksums of the live shard, or of the stale version of ``epoch``, if they are valid."""
         found = self._files.load(key, epoch)
         if found is None:
             return sums_of_deleted(self.engine, key, epoch)
         if epoch is None and self._needs_no_file(key, found):
-            self._files.drop(key)  # a sheep of 0.1.0 has written it
+            self._files.drop(key)  # release 0.1.0 has written it
             return found
         if not found.modified_ns:
             return found
@@ -163,19 +163,19 @@ class SumTable:
         return None
 
     def modified_ns(self, key: ShardKey, epoch: int | None = None) -> int:
-        """0 for a store that does not know, and for a shard or disk that is not there: whoever uses it will notice."""
+        """0 if the store does not know, or the shard or disk is missing. The next access reports that error."""
         try:
             return self.engine.modified_ns(key, epoch=epoch) or 0
         except StoreError:
             return 0
 
     def flush_data(self, keys: Sequence[ShardKey]) -> None:
-        """What was written of the shards survives power loss, if anything does: checksums of it may be written down."""
+        """Flushes the shards if writes are durable, so that their checksums may be saved."""
         if self._files.durable and keys:
             self.engine.sync(keys)
 
     def doubt(self, key: ShardKey) -> None:
-        """Nothing is known of what the shard has."""
+        """Makes the shard's checksums unknown."""
         with self.lock:
             state = self.states.get(key)
             if state is not None:
@@ -184,7 +184,7 @@ class SumTable:
                 self.set_sums(key, state, None)
 
     def learn(self, key: ShardKey, size: int, sums: array[int], modified_ns: int) -> None:
-        """The shard was found to have these. It rests."""
+        """Sets and saves the checksums that were computed from the shard, which counts as idle."""
         with self.lock:
             self._files.drop(key)
             saved = Saved(size, sums, modified_ns)
@@ -193,18 +193,18 @@ class SumTable:
     # ---- changes
 
     def begin(self, shards: Mapping[ShardKey, KnownSums]) -> None:
-        """The shards do not rest any more. Called with their ``changes`` odd."""
+        """Ends the idle state of the shards, and durably drops their saved checksums. Their ``changes`` are odd."""
         with self.lock:
             for key, state in shards.items():
                 if self.states.get(key) is not state:
-                    self._put(key, state)  # pushed out, and perhaps loaded anew by a reader
+                    self._put(key, state)  # it was evicted, and a reader may have loaded it again
             if saved := [key for key, state in shards.items() if state.saved]:
                 self._files.drop_all(saved)
         if saved:
             self._files.flush()
         with self.lock:
             for key in saved:
-                shards[key].saved = False  # only now: if one of the two failed, the next change tries both again
+                shards[key].saved = False  # only now, so that the next change retries a failed drop or flush
                 if self.distrust:
                     self.set_sums(key, shards[key], None)
             for key, state in shards.items():
@@ -212,13 +212,13 @@ class SumTable:
                     state.period = self.period
                     self.renewed(key, state)
                 if self.states.get(key) is not state:
-                    self._put(key, state)  # pushed out during the flush
+                    self._put(key, state)  # it was evicted during the flush
                 self._note_change(key, state)
 
     def hold(self, key: ShardKey) -> KnownSums | None:
-        """What is known of the live shard, which is about to be replaced or to go.
+        """Begins a change that replaces or removes the live shard, and returns its state, if it has one.
 
-        Until that is done ``changes`` is odd: bytes that do not fit may be the new ones; who reads them waits to see.
+        Until the change ends, ``changes`` is odd, so a reader that finds a mismatch retries: the data may be new.
         """
         with self.lock:
             state = self.states.get(key)
@@ -229,25 +229,25 @@ class SumTable:
             return state
 
     def hold_all(self, keys: Iterable[ShardKey]) -> None:
-        """As ``hold`` for shards that are about to go. It loads nothing, because no other bytes take their place."""
+        """As ``hold``, for shards that are about to be removed. It loads nothing, because no new data follows."""
         with self.lock:
             for key in keys:
                 if (state := self.states.get(key)) is not None:
                     state.begin_change()
 
     def release(self, key: ShardKey, state: KnownSums) -> None:
-        """What was held stays after all."""
+        """Undoes ``hold``, because the shard stays as it was."""
         with self.lock:
             if self.states.get(key) is not state:
                 self._put(key, state)
-            if not state.saved:  # otherwise it still rests, and its next change has to drop what is saved
+            if not state.saved:  # otherwise it is still idle, and its next change has to drop the saved sums
                 state.period = self.period
                 self._note_change(key, state)
                 self.renewed(key, state)
         state.end_change()
 
     def drop_saved(self, key: ShardKey, state: KnownSums | None) -> None:
-        """Nothing lies on disk of the shard, which is held and has ``state``, also after a power loss."""
+        """Durably drops the saved checksums of a shard that is held and has ``state``."""
         with self.lock:
             self._files.drop(key)
         self._files.flush()
@@ -255,7 +255,7 @@ class SumTable:
             state.saved = False
 
     def replace(self, key: ShardKey, size: int, sums: array[int] | None) -> None:
-        """The shard is another one, just made."""
+        """Sets the state of a shard that has just been created or replaced."""
         state = KnownSums(size, sums, saved=False)
         with self.lock:
             state.period = self.period
@@ -263,11 +263,11 @@ class SumTable:
             self._note_change(key, state)
             self.renewed(key, state)
 
-    # ---- rest
+    # ---- saving the checksums of idle shards
 
     @property
     def crowded(self) -> bool:
-        """So many shards have changed that some would be pushed out before they rest, and lose their sums."""
+        """Whether so many shards have changed that some would be evicted before their sums are saved."""
         return self.memory_bytes * len(self._changed) > CROWDED * self._memory_bytes_max * len(self.states)
 
     def _oldest_changed(self, count: int | None = None) -> list[tuple[ShardKey, KnownSums]]:
@@ -279,11 +279,11 @@ class SumTable:
         self._rest_all(self._oldest_changed(len(self._changed) // 4 + 1))
 
     def rest_idle(self) -> None:
-        """What has not changed in the present period is written down."""
+        """Saves the checksums of the shards that have not changed in the current period."""
         self._rest_all([entry for entry in self._oldest_changed() if entry[1].period is not self.period])
 
     def rest_all(self) -> None:
-        """Nothing changes any more, and what is known is written down."""
+        """Saves all checksums. No shard may change any more."""
         try:
             self._rest_all(self._oldest_changed())
         except StoreError as error:
@@ -291,9 +291,9 @@ class SumTable:
             self.keep(self._oldest_changed())
 
     def _rest_all(self, shards: Iterable[tuple[ShardKey, KnownSums]]) -> None:
-        """These rest, but for those that change meanwhile."""
+        """Flushes these shards and saves their checksums, except for those that change meanwhile."""
         noted = [(key, state, state.changes) for key, state in shards]
-        # A journal may hold what the shards do not have on stable storage yet, and nobody can tell that it is replayed.
+        # Some changes may be durable only in a journal, whose replay is not guaranteed.
         self.flush_data([key for key, _, _ in noted])
         for first in range(0, len(noted), SAVED_AT_ONCE):
             some = noted[first : first + SAVED_AT_ONCE]
@@ -301,13 +301,13 @@ class SumTable:
             self._rest(some)
 
     def _rest(self, shards: Iterable[tuple[ShardKey, KnownSums, int]], *, flushed: bool = True) -> None:
-        """:param shards: each with its changes that are on stable storage; without ``flushed`` that is not sure."""
+        """:param shards: each with its count of durable changes. Without ``flushed``, they may not be durable."""
         with self.lock:
             due: dict[ShardKey, Saved] = {}
             for key, state, changes in shards:
                 if self._stop_changes(key, state, changes) and state.sums is not None:
                     state.saved = True  # at once, so that the event loop does not wait for the lock to change it
-                    # No change is under way, and whoever begins one waits for the lock: the time is that of the last.
+                    # No change is running, and a new one waits for the lock, so the time is that of the last change.
                     saved = Saved(state.size, state.sums, self.modified_ns(key) if flushed else 0)
                     if not (flushed and self._needs_no_file(key, saved)):
                         due[key] = saved
@@ -315,11 +315,11 @@ class SumTable:
                 self.states[key].saved = False
 
     def _stop_changes(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
-        """With the lock. The shard rests, unless it has had more changes than these."""
+        """Makes the shard idle, unless it has changed since the count ``changes``. The caller holds the lock."""
         if self.states.get(key) is not state:
             return False
-        # A change first counts up and then looks at ``period``; here it is the other way round. So one of the two
-        # sees the other: either the change finds the shard at rest, and waits for the lock, or it is seen here.
+        # A change first increments the count and then reads ``period``, and this does the reverse. So one of the two
+        # sees the other: either the change finds the shard idle and waits for the lock, or it is seen here.
         period, state.period = state.period, None
         if changes & 1 or state.changes != changes:
             state.period = period
@@ -329,14 +329,14 @@ class SumTable:
         return True
 
     def _needs_no_file(self, key: ShardKey, what: Saved) -> bool:
-        """Whoever reads the live shard knows this."""
+        """Whether the live shard is a tombstone, whose checksums a reader computes from its content."""
         if not may_be_deleted(key, what.sums, what.size_bytes):
             return False
         found = sums_of_deleted(self.engine, key)
         return found is not None and found.sums == what.sums
 
     def keep(self, shards: Iterable[tuple[ShardKey, KnownSums]]) -> None:
-        """What the disk may have lost of these is noticed when it is read, also after the next start."""
+        """Saves checksums without a flush, so that a read notices lost writes, even after the next start."""
         for key, state in shards:
             if not state.saved:
                 self._rest([(key, state, state.changes)], flushed=False)

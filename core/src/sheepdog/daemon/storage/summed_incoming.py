@@ -1,4 +1,4 @@
-"""Checksums of a shard that arrives in pieces: made of each while it is at hand, known when the shard is there."""
+"""Computes the checksums of a shard that arrives in pieces. They take effect when the shard is complete."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ Replace: TypeAlias = Callable[[bool, Callable[[], None], Callable[[], "array[int
 
 
 class SummedIncoming(Incoming):
-    """``inner`` with the sums of its blocks."""
+    """Wraps ``inner``, and computes the checksums of its blocks."""
 
     def __init__(
         self, inner: Incoming, size_bytes: int, known: Callable[[ShardKey], KnownSums], replace: Replace
     ) -> None:
-        """
-        :param known: what is known of another live shard.
-        :param replace: ``replace(durable, make, sums)`` makes the shard and takes the sums up.
+        """Begins with the checksums of a shard of zeros.
+
+        :param known: returns the state of another live shard.
+        :param replace: ``replace(durable, make, sums)`` creates the shard, and installs its checksums.
         """
         self._inner = inner
         self._size_bytes = size_bytes
@@ -42,7 +43,7 @@ class SummedIncoming(Incoming):
         self._sums[: len(sums)] = sums
 
     def take(self, source: ShardKey) -> bool:
-        """Nobody reads the bytes. The sums are those of the other shard, also where a disk has changed it since."""
+        """Copies the source's checksums without reading its data, so a corrupt block stays detectable."""
         state = self._known(source)
         changes = state.changes
         if state.size != self._size_bytes or not self._inner.take(source):
@@ -58,7 +59,7 @@ class SummedIncoming(Incoming):
 
 
 class WrappedIncoming(Incoming):
-    """``inner``, which becomes a shard in another way: by ``finish(durable=...)``."""
+    """Wraps ``inner``, but completes the shard with the given ``finish(durable=...)``."""
 
     def __init__(self, inner: Incoming, finish: Callable[..., None]) -> None:
         self.inner = inner

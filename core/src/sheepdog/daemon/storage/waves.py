@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class Waves(Generic[T]):
-    """``work(items, ended)`` gets the items in order, one wave at a time, and calls ``ended()`` once."""
+    """Passes the items in order to ``work(items, ended)``, one batch at a time. ``work`` calls ``ended()`` once."""
 
     def __init__(self, batcher: Batcher, work: Callable[[list[T], Callable[[], None]], None], items_max: int) -> None:
         self._batcher = batcher
@@ -21,7 +21,7 @@ class Waves(Generic[T]):
         self._running = False
 
     def add(self, item: T) -> None:
-        """The item is in the wave that begins at the end of this pass, or in a later one."""
+        """Adds the item to the batch that begins at the end of this pass, or to a later one."""
         self._waiting.append(item)
         if not self._running:
             self._running = True

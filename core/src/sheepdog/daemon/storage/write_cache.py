@@ -27,7 +27,7 @@ from sheepdog.errors import StoreError
 logger = logging.getLogger(__name__)
 
 DIRTY_S = 1.0  # until a flush starts by itself
-DIRTY_BYTES = 16 << 20  # start one earlier
+DIRTY_BYTES = 16 << 20  # this many dirty bytes start one earlier
 DIRTY_BYTES_MAX = 128 << 20  # beyond this, writes wait for the disk as on other volumes
 WRITE_BYTES_MIN = 32 << 10  # a smaller write counts as this much, which bounds the queue of the log
 IDLE_S = 60.0  # until an intent is cleared
@@ -46,7 +46,7 @@ class IntentFile(Protocol):
     def write_intents(self, data: bytes) -> None:
         """Replaces the beginning of the file durably. Blocks.
 
-        :raises StoreError: that cannot be promised.
+        :raises StoreError: the write or the flush has failed.
         """
 
 
@@ -109,7 +109,7 @@ class WriteCache:
         return False
 
     def add(self, key: ShardKey, length: int) -> None:
-        """An accepted write is in the store, and is about to be acknowledged."""
+        """Records an accepted write that is in the store, and is about to be acknowledged."""
         assert key[0] in self._used, f"a cached write of oid={key[0]:016x} has no durable intent"
         self._shards.commit_later(key)
         if not self._dirty:
@@ -147,7 +147,7 @@ class WriteCache:
             done(0, None)
 
     def _sync(self) -> None:
-        """One at a time, and apart from the group commit, so that durable writes do not queue behind it."""
+        """Starts a flush unless one runs. It avoids the group commit, so durable writes do not queue behind it."""
         if self._syncing or not self._dirty:
             return
         self._syncing, self._dirty = self._dirty, {}
@@ -169,7 +169,7 @@ class WriteCache:
 
     @property
     def busy(self) -> bool:
-        """A flush is due soon."""
+        """Whether a flush is due soon."""
         return bool(self._dirty)
 
     def tick(self, now: float, divergent: Callable[[int], bool]) -> None:

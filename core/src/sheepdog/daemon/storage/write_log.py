@@ -40,7 +40,7 @@ class Log(Protocol):
         """The records of the last changes of erasure-coded shards."""
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
-        """``flush_store`` makes everything durable that was applied to some shards."""
+        """Sets ``flush_store``, which must make all applied changes of the given shards durable."""
 
 
 class StripLog:
@@ -52,7 +52,7 @@ class StripLog:
         # The shards with unflushed changes in place, each with a token of its last change. The token is set after the
         # change, because a flush that runs meanwhile may or may not include it.
         self._dirty: dict[ShardKey, object] = {}
-        self._past_lock = threading.Lock()  # held for moments
+        self._past_lock = threading.Lock()  # held briefly
         self._past_log: dict[ShardKey, object] = {}
         """The shards with changes that are neither logged nor flushed, each with a token of its last change."""
         self._making: set[ShardKey] = set()
@@ -141,7 +141,7 @@ class StripLog:
                 if change is not None and self._past_log.get(key) is change:
                     del self._past_log[key]
 
-    # ---- strips
+    # ---- erasure-coded shards
 
     def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
         """Applies the changes so that they can be rolled back after a crash, and returns the error of each, if any.
@@ -156,7 +156,7 @@ class StripLog:
             if not redo:
                 self._before_unjournaled(change.record.key)
             elif change.staged is not None and self._given.synced and change.record.key in self._dirty:
-                self._flush([change.record.key])  # what is kept is to be whole after a power loss
+                self._flush([change.record.key])  # the old content that is kept must survive a power loss
         numbers = journal.add_strips(changes, redos)
         freed = journal.freed()
         try:
@@ -178,7 +178,7 @@ class StripLog:
             ]
             if any(finished):
                 journal.applied(*numbers)  # the commit may have to wait until the file with these entries is emptied
-                # Only then may the change count as made here, which it must before it is answered.
+                # The change counts as made only when this entry is durable, which it must be before the reply.
                 journal.commit(max(finished))
             return results
         finally:
@@ -189,7 +189,7 @@ class StripLog:
         return False
 
     def _before_unjournaled(self, key: ShardKey) -> None:
-        """A strip is about to be changed outside of the journal, which must not replay older changes over that."""
+        """Is called before a shard changes outside the journal, which must not replay older changes over it."""
 
     def _redo(self, change: StripChange) -> bool:
         """Whether the new bytes are journaled as well."""
@@ -229,7 +229,7 @@ class StripLog:
                 self._dirty[change.record.key] = object()
 
     def _restore(self, record: Record) -> None:
-        """Puts back what a change wrote before space ended, because its record is about to be dropped.
+        """Restores the bytes that a change wrote before space ran out, because its record is about to be dropped.
 
         Only blocks that differ are written: the others may need space.
         """
@@ -306,7 +306,7 @@ class JournaledWrites(StripLog):
                     key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse, durable=not journaled
                 )
             except BaseException:
-                # Nothing changed; the entry must not come true later.
+                # Nothing has changed, so the entry must not take effect later.
                 journal.applied(number)
                 checked.sync([key])
                 self._leave(key)
@@ -317,7 +317,7 @@ class JournaledWrites(StripLog):
         if not journaled:
             self._leave(key)
         elif journal.failed:
-            checked.sync([key])  # the journal went while the file was made
+            checked.sync([key])  # the journal has failed while the file was created
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self._checked.receive(key, size_bytes, sparse=sparse)
@@ -342,7 +342,7 @@ class JournaledWrites(StripLog):
             self._checked.sync([key])
             self._leave(key)
             return
-        # The buffer is lent, so the journal needs a copy unless this call waits for the entry.
+        # The caller may reuse its buffer, so the journal needs a copy unless this call waits for the entry.
         lent = data if durable else bytes(data)
         number = self._journal.add(JournalKind.STORE, key, lent, offset=offset_bytes)
         if durable:

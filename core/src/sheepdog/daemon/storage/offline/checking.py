@@ -13,7 +13,7 @@ PART_BYTES = 16 << 20
 
 
 class Checked(NamedTuple):
-    """One shard, with the number of its blocks that are so."""
+    """One shard, with the numbers of its unreadable, doubtful and unchecked blocks."""
 
     key: ShardKey
     unreadable: int
@@ -26,7 +26,7 @@ def live_keys(node: StoppedNode) -> list[ShardKey]:
 
 
 def check(node: StoppedNode) -> Iterator[Checked]:
-    """For each of the ``live_keys``."""
+    """Yields the result for each of the ``live_keys``."""
     for key in live_keys(node):
         version, trust = node.versions[key][0], bytearray()
         for at in range(0, version.size, PART_BYTES):

@@ -31,7 +31,7 @@ from sheepdog.toolkit.state_files import PARSERS, fault_of
 
 
 class StoppedNode:
-    """What its directories hold. ``problems`` lists the damage that shows without reading the data."""
+    """The content of a stopped node's directories. ``problems`` lists the damage that shows without reading data."""
 
     def __init__(self, text: str, read_disk: Callable[[str], StoppedDisk | None]) -> None:
         """
@@ -51,7 +51,7 @@ class StoppedNode:
         self.logs_intact = True
         """If not, any shard without saved checksums may lack acknowledged writes."""
         self.one_age = True
-        """The disks and the base directory were stored together. If not, nothing tells the age of a shard."""
+        """The disks and the base directory are from the same moment. If not, the age of a shard is unknown."""
         self._left = Left()
         self._records: Mapping[str, DiskRecord] = {}
         named = path.disks if path.listed else ()
@@ -110,7 +110,7 @@ class StoppedNode:
             self.epoch = max(self.directory.epochs(), default=0)
         except ConfigError as error:
             self.problems.append(str(error).splitlines()[0])
-        with suppress(ConfigError):  # ``fault_of`` has said it
+        with suppress(ConfigError):  # ``fault_of`` has reported it
             if (stored := read_identity(self.base)) is not None and stored[0].ctime == self.ctime:
                 self.host, self._records = stored
         if not self.ctime or not self.epoch or (self.host is not None and self.host.epoch > self.epoch):
@@ -130,7 +130,7 @@ class StoppedNode:
         return tuple(filter(os.path.isdir, disks))
 
     def _compare_disks(self) -> None:
-        """By the rule of the node's start: a label has the recorded generation or the next one."""
+        """Checks the labels as the node's start does: each must have the recorded generation or the next one."""
         labels = {label.id: (path, label) for path in self.disks if (label := _label(path)).id}
         for path, disk in self._records.items():
             if disk.id not in labels:
@@ -192,7 +192,7 @@ class StoppedNode:
             self.logs_intact = False
 
     def _journal_directory(self, named: Sequence[str]) -> str:
-        """:raises LogDamaged: the node has used a journal that is not at hand, or may have."""
+        """:raises LogDamaged: the node has or may have used a journal that is not available."""
         base, logs = self.base, open_logs(self.base) or {}
         if named or left_journal(base):
             return named[0] if named else base

@@ -97,7 +97,7 @@ class Overlay:
         return _Share(self, key)
 
     def share(self, key: ShardKey, source: ShardKey) -> None:
-        """The shard has the content that ``source`` has now."""
+        """Gives the shard the content that ``source`` has now."""
         self._writes.pop(source, None)
         self._replace(key, self._needed(source)._replace(checksums=None))
 
