@@ -190,12 +190,12 @@ def store_files(name: str, wanted: Callable[[str], bool] = bool) -> Iterator[tup
 
 
 def unpack_store(name: str, target: Path) -> None:
-    """The store directory is under ``target``, holes and extended attributes included."""
+    """Unpacks the store directory under ``target``, with its holes and extended attributes."""
     unpack_archive(vectors_path() / "stores" / f"{name}.tar.gz", target)
 
 
 def unpack_archive(path: Path, target: Path) -> None:
-    """The archive is unpacked under ``target``: sparse files stay sparse, ``user.*`` extended attributes are set.
+    """Unpacks the archive under ``target``. Sparse files stay sparse, and ``user.*`` extended attributes are set.
 
     :raises OSError: the file system takes no extended attributes.
     """

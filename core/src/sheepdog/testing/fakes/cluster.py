@@ -23,11 +23,11 @@ from sheepdog.errors import ClusterUnavailable, ConfigError, SessionLost
 from sheepdog.model.node import Node, NodeId
 from sheepdog.toolkit.group.session import EventStream, check_size
 
-MARGIN = 0.8  # of the session time: after that part without contact a session distrusts itself
+MARGIN = 0.8  # fraction of the session time without contact after which a session doubts that it is alive
 
 
 class MemoryCluster:
-    """The order of one cluster and the sessions that follow it.
+    """The totally ordered event log of one cluster, and the sessions that read it.
 
     :param delay_s_max: deliveries come up to that much later, for each member at its own random pace.
     :param session_s: a member cut off that long is reported to have left.
@@ -50,8 +50,8 @@ class MemoryCluster:
         self.session_s = session_s
         self.detection_s = detection_s
         self._random = random.Random(seed)
-        self._log: list[tuple[float, Event]] = []  # (time of its place in the order, event)
-        self._log_start = 0  # index of the first entry that somebody may still read
+        self._log: list[tuple[float, Event]] = []  # (time when it was appended, event)
+        self._log_start = 0  # index of the first entry that a session may still read
         self._members: dict[NodeId, MemorySession] = {}  # oldest first
         self.late: dict[MemorySession, float] = {}  # sessions without contact, and when they are reported
         self._sessions: list[MemorySession] = []  # all that still read, members or not
@@ -74,13 +74,13 @@ class MemoryCluster:
     # -- faults -------------------------------------------------------------------------------------------------
 
     def pause(self, *ids: NodeId) -> None:
-        """The members stand still, as after SIGSTOP: they see nothing, and what they ask for waits."""
+        """Freezes the members, as SIGSTOP does: they receive no events, and their requests block."""
         for node_id in ids:
             self._members[node_id].cut_off()
         self._notify()
 
     def resume(self, *ids: NodeId) -> None:
-        """The members go on, or find out that they were reported to have left."""
+        """The members continue, or find out that they were reported to have left."""
         self.pass_time()
         for session in self._sessions:
             if session.node.id in ids and session.node.id not in self._unreachable:
@@ -99,7 +99,7 @@ class MemoryCluster:
         self.resume(*healed)
 
     def kill(self, *ids: NodeId) -> None:
-        """The members died. Their sessions raise ``SessionLost``; whoever used them should be cancelled as well."""
+        """Kills the members. Their sessions raise ``SessionLost``; cancel the tasks that use them as well."""
         for node_id in ids:
             session = self._members[node_id]
             self.late[session] = anyio.current_time() + self._random.uniform(0.1, 0.9) * self.detection_s
@@ -107,25 +107,25 @@ class MemoryCluster:
         self._notify()
 
     def expire(self, *ids: NodeId) -> None:
-        """The service dropped the sessions: everybody sees ``Left`` now, the members themselves ``SessionLost``."""
+        """Expires the sessions: the other members see ``Left`` now, and these members ``SessionLost``."""
         for node_id in ids:
             session = self._members[node_id]
             session.lost = "the session expired"
             self.report(session)
 
     def delay(self, node_id: NodeId, seconds: float) -> None:
-        """From now on this member is told everything that much later."""
+        """Delays all further events for this member by that time."""
         self._members[node_id].extra_delay_s = seconds
 
     def outage(self, down: bool) -> None:
-        """The service answers nobody: joins and broadcasts raise ``ClusterUnavailable``. Sessions stay."""
+        """While it is down, joins and broadcasts raise ``ClusterUnavailable``. Sessions stay."""
         self._outage = down
         self._notify()
 
     # -- used by sessions ---------------------------------------------------------------------------------------
 
     def pass_time(self) -> None:
-        """Whatever was due until now has happened."""
+        """Reports the sessions whose time has run out."""
         if self.late:
             now_s = anyio.current_time()
             due = [(at_s, s.node.id, s) for s, at_s in self.late.items() if at_s <= now_s and self.is_member(s)]
@@ -164,7 +164,7 @@ class MemoryCluster:
         return self._members.get(session.node.id) is session
 
     def report(self, session: MemorySession) -> None:
-        """Everybody sees the ``Left`` of ``session``."""
+        """Removes ``session`` from the members, and appends its ``Left`` to the log."""
         self.late.pop(session, None)
         if self.is_member(session):
             del self._members[session.node.id]
@@ -179,12 +179,12 @@ class MemoryCluster:
         self._append(Updated(node, self.view))
 
     def forget(self, session: MemorySession) -> None:
-        """``session`` reads no more; what only it still had to read is dropped."""
+        """Removes ``session`` from the readers, so that entries which only it still needed can be dropped."""
         self._sessions.remove(session)
         self._trim()
 
     def entry(self, index: int) -> tuple[float, Event] | None:
-        """What stands at ``index`` in the order; None if nothing yet."""
+        """The log entry at ``index``; ``None`` if there is none yet."""
         offset = index - self._log_start
         return self._log[offset] if offset < len(self._log) else None
 
@@ -206,7 +206,7 @@ class MemoryCluster:
         self._changed = anyio.Event()
 
     async def wait(self, until_s: float) -> None:
-        """Something changed, or it is ``until_s``, or something is due."""
+        """Waits until something changes, ``until_s`` is reached, or a session is due to be reported."""
         with anyio.CancelScope(deadline=min(until_s, self.next_due_s())):
             await self._changed.wait()
         self.pass_time()
@@ -245,7 +245,7 @@ class MemorySession(ClusterSession):
     def __init__(self, hub: MemoryCluster, node: Node) -> None:
         self.node = node
         self.index = 0
-        """Of the next entry of the order that ``events`` gives."""
+        """The index of the next log entry that ``events`` yields."""
         self.lost: str | None = None
         self.extra_delay_s = 0.0
         self._hub = hub
@@ -269,13 +269,13 @@ class MemorySession(ClusterSession):
             return
         if anyio.current_time() >= self._doubt_at_s:
             self.lost = self.lost or "cut off for too long"
-            self._hub.report(self)  # it closes its session; nobody waits for the rest of the time
+            self._hub.report(self)  # it closes its session, so the others need not wait for the timeout
         self._cut = False
         self._hub.late.pop(self, None)
         self._doubt_at_s = float("inf")
 
     def close(self) -> None:
-        """The others see our ``Left``, unless they have or we cannot tell them."""
+        """Ends the session. The others see its ``Left`` at once, unless it is already lost or cut off."""
         if self._closed:
             return
         self._closed = True
@@ -308,9 +308,9 @@ class MemorySession(ClusterSession):
             raise SessionLost(self.lost)
 
     async def _in_contact(self) -> None:
-        """Nothing keeps us from the service.
+        """Waits until the session is in contact with the service.
 
-        :raises SessionLost: too late.
+        :raises SessionLost: the session has been lost.
         """
         self._hub.pass_time()
         self._check()
@@ -331,13 +331,13 @@ class MemorySession(ClusterSession):
         await self._travel()
 
     async def _arrive(self) -> None:
-        """The request is at the service; cancelled before, nothing happened. No await may follow."""
+        """Waits until the request reaches the service; cancelling it before has no effect. No await may follow."""
         self._check()
         await self._travel()
         self._hub.reachable(self.node.id)
 
     async def _travel(self) -> None:
-        """A message has reached the service, or has come back from it."""
+        """Simulates the delay of one message to or from the service."""
         await anyio.sleep(self._hub.random_delay_s())
         await self._in_contact()
 

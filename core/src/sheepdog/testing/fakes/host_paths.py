@@ -31,13 +31,13 @@ class MemoryHostPaths:
     # ---- what a test arranges
 
     def attach(self, name: str, host: str) -> str:
-        """The volume is attached to the host. Returns the NQN of its subsystem."""
+        """Attaches the volume to the host, and returns the NQN of its subsystem."""
         volume = volume_uuid(0, name)
         self.attached[volume, host] = name
         return subsystem_nqn(volume)
 
     def detach(self, name: str, host: str) -> None:
-        """The host's paths to the volume have ended."""
+        """Detaches the volume from the host, and ends the host's paths to it."""
         key = volume_uuid(0, name), host
         del self.attached[key]
         for path in [path for path in self.paths if path.key == key]:

@@ -1,7 +1,7 @@
 """Hypervolumes in memory for tests of front ends, and the checks that every implementation of them passes.
 
-``MemoryHypervolumes`` stands for those of a cluster. ``gateway`` gives what another sheep of the cluster has, so that
-a test can have several front ends serve the same volumes. ``HypervolumesKit`` is what it has in common with real ones.
+``MemoryHypervolumes`` is the fake of a cluster's hypervolumes. ``gateway`` returns them as another sheep sees them, so
+that several front ends can serve the same volumes. ``HypervolumesKit`` tests both the fake and the real ones.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class _Table:
         self.name = name
         self.vid = vid
         self.blocks: dict[int, bytes] = {}
-        self.named: set[int] = set()  # by the map
+        self.named: set[int] = set()  # the blocks in the block map
         self.holder: object | None = None  # the gateway that holds it
         self.holds = 0
-        self.last: object | None = None  # that held it
+        self.last: object | None = None  # the gateway that held it last
         self.turn = 0
         self.free = anyio.Event()
         self.opens: list[object] = []  # the gateway of each open
@@ -39,7 +39,7 @@ class _Table:
 
 
 class _Cluster:
-    """What all gateways have in common."""
+    """The state that all gateways share."""
 
     def __init__(self) -> None:
         self.tables: dict[str, _Table] = {}
@@ -59,11 +59,11 @@ class MemoryHypervolumes:
     # ---- what a test arranges
 
     def gateway(self) -> MemoryHypervolumes:
-        """The same hypervolumes, as another sheep has them."""
+        """The same hypervolumes, through another gateway."""
         return MemoryHypervolumes(self._cluster)
 
     def kill(self) -> None:
-        """This gateway is gone, in the middle of whatever it did: nothing that it begins from now on is done."""
+        """Kills this gateway at any point of its work. Every later call raises ``SessionLost``."""
         self.dead = True
         for table in self._cluster.tables.values():
             table.opens = [gateway for gateway in table.opens if gateway is not self]
@@ -89,7 +89,7 @@ class MemoryHypervolumes:
         return sum(len(table.opens) for table in self._cluster.tables.values())
 
     def blocks(self, name: str) -> dict[int, bytes]:
-        """What a hypervolume holds."""
+        """The blocks of a hypervolume, by number."""
         return self._cluster.tables[name].blocks
 
     def named(self, name: str) -> set[int]:
@@ -97,7 +97,7 @@ class MemoryHypervolumes:
         return self._cluster.tables[name].named
 
     def names(self) -> list[str]:
-        """Of all hypervolumes, sorted."""
+        """The names of all hypervolumes, sorted."""
         return sorted(self._cluster.tables)
 
     # ---- what a front end uses
@@ -142,7 +142,7 @@ class MemoryHypervolumes:
             raise SessionLost("this sheep was killed")
 
     async def begin(self, method: str, block: int) -> None:
-        """A call of a volume begins; it fails if the test wants it."""
+        """Records a call of a volume, and raises the error that the test has injected for it."""
         await anyio.lowlevel.checkpoint()
         self.check()
         self._cluster.calls.append(method)
@@ -237,7 +237,7 @@ class MemoryHypervolume:
             raise VdiNotFound(f"volume {self.name} was deleted")
 
     async def held(self, method: str) -> None:
-        """A change of the map by this gateway begins."""
+        """Begins a change of the block map, which fails unless this gateway still holds the map."""
         await self._begin(method, 0)
         if self._table.holder is not self._gateway:
             raise SessionLost("this sheep does not hold the volume any more")
@@ -282,7 +282,7 @@ class HypervolumesKit:
     pytestmark = pytest.mark.anyio
 
     async def test_blocks_are_there_once_created(self, case: HypervolumesCase) -> None:
-        """A block that was never created is none; a created one has its data and zeros; writes change it in place."""
+        """A block that was never created reads as ``None``; a new one has its data and zeros; writes change it."""
         await case.hypervolumes.create("table")
         volume = await case.hypervolumes.open("table")
 
@@ -332,7 +332,7 @@ class HypervolumesKit:
         await volume.aclose()
 
     async def test_one_sheep_holds_it(self, case: HypervolumesCase) -> None:
-        """Tasks of one sheep hold it together, those of two sheep by turns; each sees what the other did to the map."""
+        """Tasks of one sheep hold the map together, and two sheep alternate; each sees the other's changes."""
         await case.hypervolumes.create("table")
         here = await case.hypervolumes.open("table")
         there = await case.another().open("table")
@@ -359,7 +359,7 @@ class HypervolumesKit:
         await there.aclose()
 
     async def test_who_gave_up_waiting_holds_nothing(self, case: HypervolumesCase) -> None:
-        """Cancelled while it waits, a task leaves the turn to the others."""
+        """A task that is cancelled while it waits for the map does not block the others."""
         await case.hypervolumes.create("table")
         here = await case.hypervolumes.open("table")
         there = await case.another().open("table")
@@ -378,7 +378,7 @@ class HypervolumesKit:
         await there.aclose()
 
     async def test_others_are_known(self, case: HypervolumesCase) -> None:
-        """Whether another sheep has it open is told."""
+        """``elsewhere`` reports whether another sheep has the hypervolume open."""
         await case.hypervolumes.create("table")
         here = await case.hypervolumes.open("table")
         assert not await case.hypervolumes.elsewhere(here.vid)
@@ -391,7 +391,7 @@ class HypervolumesKit:
         await here.aclose()
 
     async def test_deletion_ends_every_open(self, case: HypervolumesCase) -> None:
-        """A deleted hypervolume is none, whoever has it open, also when there is a new one of that name."""
+        """Deletion invalidates every open of a hypervolume, even when a new one gets the same name."""
         await case.hypervolumes.create("table")
         with pytest.raises(VdiExists):
             await case.hypervolumes.create("table")

@@ -1,7 +1,7 @@
-"""Orders and an overview for tests of front ends, and the checks that whoever takes orders passes.
+"""Fakes of ``Orders`` (management commands) and ``Overview`` for tests of front ends, and the kit for ``Orders``.
 
-``MemoryOrders`` changes ``MemoryVolumes``; ``MemoryOverview`` says what the test has put into it. ``OrdersKit`` is what
-``MemoryOrders`` has in common with a sheep.
+``MemoryOrders`` changes ``MemoryVolumes``, and ``MemoryOverview`` returns what the test has put into it. ``OrdersKit``
+tests both ``MemoryOrders`` and a sheep.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SIZE_BYTES_MAX = 4 << 40  # of a volume with objects of 4 MiB
 
 
 class MemoryOverview(Overview):
-    """Tells what ``state``, ``epochs``, ``spaces`` and ``attached`` are, and counts how often it was asked."""
+    """Returns what the test puts into ``state``, ``epochs``, ``spaces`` and ``attached``. Counts calls of ``look``."""
 
     def __init__(self, state: ClusterState | None = None, epochs: Sequence[EpochState] = ()) -> None:
         self.state = state or ClusterState()
@@ -50,7 +50,7 @@ class MemoryOverview(Overview):
 
 
 class MemoryOrders(Orders):
-    """Orders for volumes in memory."""
+    """Management commands for volumes in memory."""
 
     def __init__(self, volumes: MemoryVolumes) -> None:
         self._volumes = volumes
@@ -130,7 +130,7 @@ class MemoryOrders(Orders):
 
 
 class OrdersCase(ABC):
-    """Who takes orders, and the volumes that come of it."""
+    """An implementation of the management commands, and access to the volumes that they change."""
 
     orders: Orders
 
@@ -153,7 +153,7 @@ class OrdersKit:
         return sorted((info.name, info.tag, info.size_bytes // MiB) for info in await case.list())
 
     async def test_create(self, case: OrdersCase) -> None:
-        """A volume has the name and size that were wanted; there is none that nobody could have."""
+        """A new volume has the requested name and size; an invalid name or size is refused."""
         made = await case.orders.create('a "<b>" \u202e\udcff', 8 * MiB)
 
         assert (made.name, made.size_bytes, made.snapshot) == ('a "<b>" \u202e\udcff', 8 * MiB, False)
@@ -166,7 +166,7 @@ class OrdersKit:
         assert len(await case.list()) == 1
 
     async def test_snapshot_and_clone(self, case: OrdersCase) -> None:
-        """A snapshot keeps its tag for itself, and other volumes begin with it."""
+        """A snapshot's tag is unique, and clones start from the snapshot."""
         made = await case.orders.create("disk", 8 * MiB)
         first = await case.orders.snapshot("disk", "daily")
 
@@ -217,7 +217,7 @@ class OrdersKit:
         assert await self._listed(case) == [("disk", "", 12)]
 
     async def test_roll_back(self, case: OrdersCase) -> None:
-        """The volume is as the snapshot was. What somebody has looked at goes, and nothing that came after."""
+        """A rollback restores the snapshot's state. With ``vid`` it discards only that state, never a later one."""
         await case.orders.create("disk", 8 * MiB)
         await case.orders.snapshot("disk", "daily")
         seen = (await case.orders.resize("disk", 12 * MiB)).vid
@@ -231,7 +231,7 @@ class OrdersKit:
         assert await self._listed(case) == [("disk", "", 8), ("disk", "daily", 8)]
 
     async def test_delete(self, case: OrdersCase) -> None:
-        """A volume goes without its snapshots, and only if it is the one that somebody has looked at."""
+        """Deleting a volume keeps its snapshots. With ``vid`` it is refused if the volume has another one by now."""
         seen = (await case.orders.create("disk", 8 * MiB)).vid
         await case.orders.snapshot("disk", "daily")
 
@@ -245,7 +245,7 @@ class OrdersKit:
             await case.orders.delete("disk")
 
     async def test_open_volumes_stay(self, case: OrdersCase) -> None:
-        """What somebody has open neither goes nor goes back, unless it must; the refusal says who."""
+        """An open volume is deleted or rolled back only by force; the refusal names the client."""
         await case.orders.create("disk", 8 * MiB)
         await case.orders.snapshot("disk", "daily")
         async with case.opened("disk", "nbd 10.0.0.7:51234"):

@@ -16,7 +16,7 @@ OBJECT_BYTES = 4 * MiB
 
 
 class _Disk:
-    """What volumes of one number share. Objects that are not there are holes."""
+    """The data that the opens of one volume share. Missing objects are holes."""
 
     def __init__(self, info: VolumeInfo) -> None:
         self.info = info
@@ -28,7 +28,7 @@ class MemoryRemoteVolumes:
     """Implements ``RemoteVolumes``."""
 
     def __init__(self, *, objects_max: int = 1 << 30) -> None:
-        """:param objects_max: so many fit in all of them together."""
+        """:param objects_max: the capacity of all volumes together, in objects."""
         self.address = "127.0.0.1:7000"
         self.patience_s = 1.0
         self.objects_max = objects_max
@@ -37,12 +37,12 @@ class MemoryRemoteVolumes:
         self._lock = threading.RLock()  # the open volumes share it
 
     def objects(self) -> int:
-        """How many there are."""
+        """The number of objects in all volumes."""
         with self._lock:
             return sum(len(disk.objects) for disk in self._disks)
 
     def snapshot(self, name: str, tag: str = "") -> int:
-        """The volume's present state is a snapshot; its id."""
+        """Takes a snapshot of the volume, and returns its id."""
         with self._lock:
             disk = self._disk(name, None)
             snap_id = disk.info.snap_id

@@ -3,7 +3,7 @@
 Either of the last two drops what was not flushed.
 
 The *medium* outlives the store, as a disk outlives a process: a second store made with the same medium finds what the
-first one left. What is there and what would survive a power loss are kept apart::
+first one left. It tracks the current state and the durable state separately::
 
     medium = MemoryMedium()
     store = MemoryStore(StoreOptions(("/d",)), medium)
@@ -31,7 +31,7 @@ from sheepdog.testing.fakes.content import Content
 CAPACITY_BYTES = 1 << 40
 
 _LIVE = -1  # in place of an epoch
-_Name: TypeAlias = tuple[ShardKey, int]  # a shard, live or set aside at an epoch
+_Name: TypeAlias = tuple[ShardKey, int]  # a shard, live or marked stale at an epoch
 
 
 class _Disk:
@@ -62,7 +62,7 @@ class _Disk:
 
 
 class MemoryMedium:
-    """What several stores in a row share, and the levers of a test."""
+    """The disks that successive stores share, and the methods with which a test injects faults."""
 
     def __init__(self, capacity_bytes: int = CAPACITY_BYTES) -> None:
         """:param capacity_bytes: of each disk."""
@@ -90,7 +90,7 @@ class MemoryMedium:
                         disk.flush(name)
 
     def weigh(self, path: str, weight_bytes: int) -> None:
-        """The disk counts as one of that size, from its first use on, until it is weighed again."""
+        """Gives the disk the weight of one of that size, until the store is reweighed."""
         self.disk(path).weight_bytes = weight_bytes
 
     def break_disk(self, path: str) -> None:
@@ -98,9 +98,9 @@ class MemoryMedium:
         self.disk(path).broken = True
 
     def fail_flush(self, path: str) -> None:
-        """The next flush on the disk fails, and what was not flushed there is gone, as Linux has it.
+        """The next flush on the disk fails, and the unflushed data there is lost, as on Linux.
 
-        Every later flush fails as well, until the disk is taken out and used anew.
+        Every later flush fails as well, until a new store opens the disk.
         """
         self.disk(path).flush_fails = True
 
@@ -109,7 +109,7 @@ class MemoryMedium:
         self.disk(path).busy = count
 
     def rot(self, key: ShardKey, offset_bytes: int = 0) -> None:
-        """One byte of the live shard has changed by itself, on the medium."""
+        """Corrupts one byte of the live shard on the medium."""
         for disk in self._disks.values():
             if (key, _LIVE) in disk.now:
                 content = disk.now[key, _LIVE]
@@ -168,7 +168,7 @@ class MemoryStore(ObjectStore):
             raise StoreFull("no space")
 
     def _flush(self, key: ShardKey) -> None:
-        """The shard, its set-aside versions and the absence of what was removed survive power loss."""
+        """Makes the shard, its stale versions and their removals survive power loss."""
         for path in self._paths:
             disk = self._medium.disk(path)
             if disk.flush_fails:
@@ -298,7 +298,7 @@ class MemoryStore(ObjectStore):
     def sync(self, keys: Iterable[ShardKey]) -> None:
         with self._medium.lock:
             for key in dict.fromkeys(keys):
-                self.exists(key)  # meets a broken disk
+                self.exists(key)  # raises for a broken disk
                 self._flush(key)
 
     def usage(self) -> Usage:

@@ -3,10 +3,10 @@
 ``MemoryNetwork`` is the wire; ``network.transport(host)`` is what one simulated machine uses. Bytes arrive after
 ``latency_s``, as many at once as the receiver's buffer takes (or torn into small pieces when ``tear`` says so), always
 in order. The buffers of a write are kept, not copied, until they are delivered, so a caller that changes a buffer which
-the channel owns is found out. Under trio with a mock clock the whole network runs in virtual time.
+the channel owns is detected. Under trio with a mock clock the whole network runs in virtual time.
 
 Faults: ``partition`` and ``isolate`` hold back everything between hosts until ``heal`` (nothing is lost, as with TCP);
-``break_connections`` resets connections; ``kill`` makes a host vanish, with a reset for those who talked to it.
+``break_connections`` resets connections; ``kill`` makes a host vanish, and its peers see a reset.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ logger = logging.getLogger(__name__)
 KiB = 1024
 HIGH_WATER_BYTES = 1024 * KiB
 LOW_WATER_BYTES = 256 * KiB
-WINDOW_BYTES = 64 * KiB  # what the network itself takes of a peer that does not read
+WINDOW_BYTES = 64 * KiB  # what the network buffers for a peer that does not read
 FIRST_PORT = 49152
-TURN_ACTIONS_MAX = 64  # then other tasks get their turn
+TURN_ACTIONS_MAX = 64  # after this many, other tasks get to run
 
 _END: Final = b"end"  # entries of a channel's queue, compared by identity
 _RESET: Final = b"reset"
@@ -50,13 +50,13 @@ class Timers:
         self.failures: list[Exception] = []
 
     async def start(self) -> None:
-        """Actions are called from now on."""
+        """Starts the task that calls the actions."""
         if self._kick is None:
             self._kick = anyio.Event()
             (await self._home.group()).start_soon(self._run)
 
     async def aclose(self) -> None:
-        """Nothing is called any more."""
+        """Stops the task, and drops the pending actions."""
         self._heap.clear()
         await self._home.aclose()
 
@@ -109,7 +109,7 @@ class MemoryNetwork:
         self.listeners: dict[tuple[str, int, str | None], MemoryListener] = {}
         self.channels: dict[MemoryChannel, None] = {}
         self.sent_bytes = 0
-        """Given to all connections so far."""
+        """The bytes written to all connections so far."""
         self._cut: set[tuple[str, str]] = set()
         self._healed: anyio.Event | None = None
         self._next_port = FIRST_PORT
@@ -123,7 +123,7 @@ class MemoryNetwork:
         return MemoryTransport(self, host)
 
     async def aclose(self) -> None:
-        """The network stands still for ever."""
+        """Stops all deliveries permanently."""
         await self.timers.aclose()
 
     def delay(self) -> float:
@@ -156,7 +156,7 @@ class MemoryNetwork:
         self.partition([host], others)
 
     def heal(self, *hosts: str) -> None:
-        """Everything passes again and what was held back arrives; with arguments, only what these hosts lacked."""
+        """Removes the partitions, or only those of these hosts, and delivers what was held back."""
         self._cut = {pair for pair in self._cut if hosts and pair[0] not in hosts and pair[1] not in hosts}
         if self._healed is not None:
             self._healed.set()
@@ -165,7 +165,7 @@ class MemoryNetwork:
             channel.kick()
 
     async def passage(self, one: str, other: str) -> None:
-        """The two hosts reach each other."""
+        """Waits until the two hosts can reach each other."""
         while self.is_cut(one, other):
             if self._healed is None:
                 self._healed = anyio.Event()
@@ -179,7 +179,7 @@ class MemoryNetwork:
                 channel.peer.reset()
 
     def kill(self, host: str) -> None:
-        """``host`` hears nothing more and listens no more; whoever talked to it sees a reset. It may start again."""
+        """Removes the listeners and connections of ``host``; its peers see a reset. It may start again."""
         for key in [key for key, listener in self.listeners.items() if listener.host == host]:
             del self.listeners[key]
         for channel in tuple(self.channels):
@@ -227,7 +227,7 @@ class MemoryChannel(Channel):
         if self.network.is_cut(self.host, self.peer.host):
             return False
         if self.peer._aborted and not self._aborted:
-            # The other host knows nothing of the connection any more, and says so.
+            # The other host no longer knows the connection, and answers with a reset.
             self.network.timers.after(self.network.delay(), self.reset_arrived)
             return False
         return True
@@ -263,7 +263,7 @@ class MemoryChannel(Channel):
     # what the network does
 
     def kick(self) -> None:
-        """What is queued is looked at soon: something that held it back may be gone."""
+        """Schedules a delivery, because what blocked the queue may have gone."""
         self._schedule(0)
 
     def reset(self) -> None:
@@ -274,7 +274,7 @@ class MemoryChannel(Channel):
         )
 
     def vanish(self) -> None:
-        """This end is gone without a word; the other end sees a reset."""
+        """Removes this end without notifying its receiver; the other end sees a reset."""
         self._told = True
         self._break()
         self.receiver = None
@@ -330,7 +330,7 @@ class MemoryChannel(Channel):
                 return
 
     def _deliver_some(self, peer: MemoryChannel) -> bool:
-        """Fills one buffer of the peer. True when this was torn off and the rest waits for another turn."""
+        """Fills one buffer of the peer. Returns True if the delivery was torn, so the rest is delivered later."""
         rng = self.network.random
         torn = self.network.tear > 0 and rng.random() < self.network.tear
         assert peer.receiver is not None, "bytes arrive before the receiver was made"
@@ -411,7 +411,7 @@ class MemoryListener(Listener):
 
 
 class MemoryTransport(Transport):
-    """What the machine ``host`` of a ``MemoryNetwork`` uses. It may listen on any host name."""
+    """The transport of the machine ``host`` in a ``MemoryNetwork``. It may listen on any host name."""
 
     def __init__(self, network: MemoryNetwork, host: str) -> None:
         self.network = network

@@ -1,7 +1,7 @@
 """Volumes in memory for tests of front ends, and the checks that every implementation of volumes passes.
 
-``MemoryVolumes`` stands for the volumes of a cluster. Volumes are made with ``create`` and frozen with ``snapshot``;
-faults are asked for with ``fail_next`` and ``hold``. ``VolumesKit`` is what it has in common with the real ones.
+``MemoryVolumes`` is the fake of a cluster's volumes. Volumes are made with ``create`` and frozen with ``snapshot``;
+faults are injected with ``fail_next`` and ``hold``. ``VolumesKit`` tests both the fake and the real ones.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ class MemoryVolumes:
     # ---- what a test arranges
 
     def create(self, name: str, size_bytes: int, *, object_bytes: int = OBJECT_BYTES) -> VolumeInfo:
-        """An empty volume of that name exists."""
+        """Creates an empty volume."""
         self._next_vid += 1
         info = VolumeInfo(name, self._next_vid, size_bytes, object_bytes, False, "", 1)
         self._contents.append(_Content(info))
         return info
 
     def snapshot(self, name: str, tag: str) -> VolumeInfo:
-        """A frozen copy of the volume exists; the volume goes on under a new number."""
+        """Takes a snapshot. The working volume gets a new vid."""
         working = self._find(name, None)
         frozen = _Content(replace(working.info, snapshot=True, tag=tag))
         frozen.objects = {index: bytearray(data) for index, data in working.objects.items()}
@@ -75,7 +75,7 @@ class MemoryVolumes:
         return frozen.info
 
     def clone(self, name: str, snapshot: str | int, target: str) -> VolumeInfo:
-        """A volume with the content of a snapshot exists."""
+        """Creates a volume with the content of a snapshot."""
         base = self._find(name, snapshot)
         numbers = [content.info.snap_id for content in self._contents if content.info.name == target]
         self.create(target, base.info.size_bytes, object_bytes=base.info.object_bytes)
@@ -85,11 +85,11 @@ class MemoryVolumes:
         return made.info
 
     def remove(self, name: str, snapshot: str | int | None = None) -> None:
-        """The volume or snapshot does not exist."""
+        """Removes the volume or snapshot."""
         self._contents.remove(self._find(name, snapshot))
 
     def info(self, name: str, snapshot: str | int | None = None) -> VolumeInfo:
-        """Of a volume or snapshot.
+        """The ``VolumeInfo`` of a volume or snapshot.
 
         :raises VdiNotFound: no such name.
         :raises TagNotFound: no such snapshot.
@@ -97,7 +97,7 @@ class MemoryVolumes:
         return self._find(name, snapshot).info
 
     def resize(self, name: str, size_bytes: int) -> None:
-        """The volume is larger; opens see it after ``refresh``."""
+        """Grows the volume. Opens see the new size after ``refresh``."""
         working = self._find(name, None)
         working.info = replace(working.info, size_bytes=size_bytes)
 
@@ -115,7 +115,7 @@ class MemoryVolumes:
         return len(self._held or ())
 
     def let_go(self, *, newest_first: bool = False) -> None:
-        """Everything held back completes, and nothing is held any more."""
+        """Completes all held requests, and stops holding new ones."""
         held, self._held = self._held or [], None
         for complete in reversed(held) if newest_first else held:
             complete()
@@ -126,7 +126,7 @@ class MemoryVolumes:
         return sum(len(content.users) for content in self._contents)
 
     def users(self, vid: int) -> tuple[str, ...]:
-        """Who has that volume or snapshot open."""
+        """The users that have that volume or snapshot open."""
         return tuple(user for content in self._contents if content.info.vid == vid for user in content.users)
 
     def unflushed(self, name: str) -> int:
@@ -167,7 +167,7 @@ class MemoryVolumes:
         raise VdiNotFound(f"no VDI {name!r}")
 
     def complete(self, method: str, action: Callable[[], Any], done: Done) -> None:  # Any: what done is given
-        """Ends a request as the test wants it."""
+        """Completes a request, or fails or holds it as the test has arranged."""
         self.calls.append(method)
         for entry in self._fail:
             if entry[0] == method:
@@ -320,18 +320,18 @@ class VolumesCase(ABC):
 
     @abstractmethod
     async def create(self, name: str, size_bytes: int) -> None:
-        """An empty volume exists."""
+        """Creates an empty volume."""
 
     @abstractmethod
     async def snapshot(self, name: str, tag: str) -> None:
-        """A snapshot exists. Opens of the volume are not told."""
+        """Takes a snapshot, without notifying the opens of the volume."""
 
     @abstractmethod
     async def resize(self, name: str, size_bytes: int) -> None:
-        """The volume is larger. Opens of the volume are not told."""
+        """Grows the volume, without notifying its opens."""
 
     def users(self, vid: int) -> Sequence[str]:
-        """Who has that volume open, in the order in which they came; overridden where the volumes can tell."""
+        """The users that have the volume open, oldest first. Implementations that track them override this."""
         pytest.skip("these volumes do not tell who has them open")
 
 
@@ -363,7 +363,7 @@ class VolumesKit:
             assert (volume.info.name, volume.info.size_bytes, volume.read_only) == ("disk", 10 * MiB, False)
 
     async def test_reads_give_what_was_written(self, case: VolumesCase) -> None:
-        """Bytes written are read back, over the borders of objects too, and survive close and open."""
+        """Bytes written are read back, across object boundaries too, and survive close and open."""
         await case.create("disk", 12 * MiB)
         volume = await case.volumes.open("disk")
         data = bytes(range(256)) * 20 * KiB  # 5 MiB
@@ -411,7 +411,7 @@ class VolumesKit:
             assert await self._read(volume, 8 * MiB, 8) == b"again\0\0\0"
 
     async def test_pieces_free_an_object(self, case: VolumesCase) -> None:
-        """An object is freed once discards have covered it, in whatever order; so are zeros that may free."""
+        """An object is freed once discards, or zeroing with ``may_free``, have covered it in any order."""
         async with _new_disk(case, 10 * MiB) as volume:
             await self._write(volume, 0, b"\xaa" * 10 * MiB)
 
@@ -447,7 +447,7 @@ class VolumesKit:
             await completed(lambda done: volume.discard(0, 0, done))
 
     async def test_snapshots_keep_their_content(self, case: VolumesCase) -> None:
-        """An open volume goes on after somebody made a snapshot; the snapshot is read-only and keeps the old bytes."""
+        """An open volume stays usable after a snapshot; the snapshot is read-only and keeps the old bytes."""
         await case.create("disk", 8 * MiB)
         volume = await case.volumes.open("disk")
         await self._write(volume, 0, b"old" * 1000)
@@ -492,7 +492,7 @@ class VolumesKit:
         assert listed == [("a", False, "", 1), ("disk", True, "monday", 1), ("disk", False, "", 2)]
 
     async def test_refresh_sees_the_new_size(self, case: VolumesCase) -> None:
-        """After somebody made the volume larger, refresh shows it and the new part can be written."""
+        """After the volume has grown, refresh shows the new size and the new part can be written."""
         async with _new_disk(case, 4 * MiB) as volume:
             await self._write(volume, 100, b"kept")
 
@@ -505,7 +505,7 @@ class VolumesKit:
             assert await self._read(volume, 100, 4) == b"kept"
 
     async def test_users_are_known(self, case: VolumesCase) -> None:
-        """Who has a volume open is told until it is closed, after a snapshot too; who gives no name still counts."""
+        """Each user is listed until it closes the volume, also after a snapshot; an unnamed one counts too."""
         await case.create("disk", 8 * MiB)
         await case.create("other", 8 * MiB)
         first = await case.volumes.open("disk", user="nbd 10.0.0.7:51234")

@@ -40,7 +40,7 @@ _Check = TypeVar("_Check", bound=Callable[..., object])
 
 
 def timing_bound(check: _Check) -> _Check:
-    """Says that the check spends its time waiting for the driver's session time."""
+    """Marks a check that spends its time waiting for the driver's session timeout."""
     check.timing_bound = True  # type: ignore[attr-defined]  # read by ``once_is_enough``
     return check
 
@@ -48,7 +48,7 @@ def timing_bound(check: _Check) -> _Check:
 def once_is_enough(items: list[pytest.Item], directory: Path) -> None:
     """For a ``conftest.py``: checks below ``directory`` that mostly wait are kept for one event loop only.
 
-    What they defend is decided by the service and its clock; the other loop meets the same code in all other checks.
+    Their outcome depends on the service and its clock, and all other checks run the same code on the other loop.
     """
     items[:] = [
         item
@@ -80,7 +80,7 @@ def payloads(member: KitMember) -> list[bytes]:
 
 
 async def _until_event(member: KitMember, wanted: Callable[[Event], bool], within_s: float) -> None:
-    """Looks at each event once. A search through all of them for each new one would fall behind a busy sender."""
+    """Waits for a matching event. It examines each event once, because rescanning would fall behind a busy sender."""
     position = 0
 
     def found() -> bool:
@@ -93,27 +93,27 @@ async def _until_event(member: KitMember, wanted: Callable[[Event], bool], withi
 
 
 async def until_delivered(member: KitMember, payload: bytes) -> None:
-    """``member`` saw ``payload``."""
+    """Waits until ``member`` has seen ``payload``."""
     await _until_event(member, lambda event: isinstance(event, Delivered) and event.payload == payload, PATIENCE_S)
 
 
 async def until_seen(member: KitMember) -> None:
-    """``member`` saw its first event."""
+    """Waits until ``member`` has seen its first event."""
     await member.until(lambda: member.seen, PATIENCE_S)
 
 
 async def until_joined(member: KitMember, node: Node, times: int = 1) -> None:
-    """``member`` saw ``node`` join that often."""
+    """Waits until ``member`` has seen ``node`` join that often."""
     await member.until(lambda: joined(member, node) >= times, PATIENCE_S)
 
 
 async def until_left(member: KitMember, node: Node, extra_s: float = 0.0) -> None:
-    """``member`` saw ``node`` leave."""
+    """Waits until ``member`` has seen ``node`` leave."""
     await _until_event(member, lambda event: isinstance(event, Left) and event.node.id == node.id, PATIENCE_S + extra_s)
 
 
 async def _until_alive(member: KitMember) -> bool:
-    """Whether it says that it is alive before it is lost. After a stall it has doubts until its next heartbeat."""
+    """Whether the member reports being alive before it is lost. After a stall it is unsure until its next heartbeat."""
     with anyio.fail_after(PATIENCE_S):
         while member.lost is None and not await member.alive():
             await anyio.sleep(0.01)
@@ -146,7 +146,7 @@ async def start_members(
 
 
 async def settle(members: Sequence[KitMember], mark: bytes) -> None:
-    """Everything broadcast before was seen by all ``members``; the first of them broadcasts ``mark``."""
+    """Waits until all ``members`` have seen every earlier broadcast. For that, the first one broadcasts ``mark``."""
     with anyio.fail_after(PATIENCE_S):  # a driver that hangs is a failed check, not a hung test run
         await members[0].broadcast(mark)
     for member in members:
@@ -165,7 +165,7 @@ def assert_one_order(members: Sequence[KitMember], mark: bytes) -> None:
 
 
 def assert_sound(events: Sequence[Event]) -> None:
-    """The views follow from the events, and no event comes from somebody who is no member."""
+    """The views follow from the events, and every message comes from a member."""
     first = events[0]
     assert isinstance(first, Joined)
     view = list(first.view)
@@ -259,7 +259,7 @@ class ClusterKit:
             assert payloads(first)[:5] == [b"before %d" % i for i in range(5)]
 
     async def test_same_identity_twice(self, cluster_factory: ClusterFactory) -> None:
-        """``join`` under the identity of a live member is a ``ConfigError``, and nobody notices the attempt."""
+        """``join`` under the identity of a live member is a ``ConfigError``, and no member sees the attempt."""
         async with cluster_factory() as cluster:
             first = await cluster.spawn(kit_node(0))
             with pytest.raises(ConfigError):
@@ -304,7 +304,9 @@ class ClusterKit:
 
     async def test_expel(self, cluster_factory: ClusterFactory) -> None:
         """A driver that ``expels`` ends the session of a member when it is told that the member is dead, and only then.
-        The session that reports it goes on."""
+
+        The session that reports the death continues.
+        """
         async with cluster_factory() as cluster:
             driver = cluster.driver()
             if not driver.expels:
@@ -335,7 +337,7 @@ class ClusterKit:
     # -- order --------------------------------------------------------------------------------------------------
 
     async def test_one_order(self, cluster_factory: ClusterFactory) -> None:
-        """Concurrent broadcasts, joins, leaves and updates are seen in one order by everybody, each of them once."""
+        """All members see concurrent broadcasts, joins, leaves and updates in the same order, and each of them once."""
         async with cluster_factory() as cluster:
             members: list[KitMember] = [await cluster.spawn(kit_node(i)) for i in range(3)]
             leaver = await cluster.spawn(kit_node(8))
@@ -377,7 +379,7 @@ class ClusterKit:
             assert alone.seen[1:] == [Delivered(alone.node.id, payload) for payload in [*sent, b"mark"]]
 
     async def test_place_in_the_order(self, cluster_factory: ClusterFactory) -> None:
-        """When ``broadcast`` has returned, whatever anybody sends afterwards comes later."""
+        """When ``broadcast`` has returned, any later broadcast of any member is ordered after it."""
         async with cluster_factory() as cluster:
             members = [await cluster.spawn(kit_node(i)) for i in range(3)]
             sent = [b"%d" % i for i in range(30)]
@@ -389,7 +391,7 @@ class ClusterKit:
                 assert [p for p in payloads(member) if p != b"mark"] == sent
 
     async def test_broadcast_cancelled(self, cluster_factory: ClusterFactory) -> None:
-        """A cancelled broadcast reached everybody or nobody, and the session works on."""
+        """A cancelled broadcast reaches all members or none, and the session keeps working."""
         async with cluster_factory() as cluster:
             members = [await cluster.spawn(kit_node(i)) for i in range(2)]
             for steps in range(8):
@@ -419,7 +421,7 @@ class ClusterKit:
                 assert payloads(member) == [big, b"mark"]
 
     async def test_payload_above_limit(self, cluster_factory: ClusterFactory) -> None:
-        """One byte more is ``PayloadTooLarge``; nothing was sent and the session works on."""
+        """One byte more is ``PayloadTooLarge``; nothing was sent and the session keeps working."""
         async with cluster_factory() as cluster:
             members = [await cluster.spawn(kit_node(i)) for i in range(2)]
             with pytest.raises(PayloadTooLarge):
@@ -429,7 +431,7 @@ class ClusterKit:
             assert payloads(members[0]) == payloads(members[1]) == [b"mark"]
 
     async def test_update(self, cluster_factory: ClusterFactory) -> None:
-        """Everybody sees ``Updated`` with the new record, at its place in the order; views have it from then on.
+        """All members see ``Updated`` with the new record, at its place in the order; later views contain it.
 
         Nothing of a record is lost on the way, the disks that some nodes announce included.
         """
@@ -537,7 +539,7 @@ class ClusterKit:
 
     @timing_bound
     async def test_two_die(self, cluster_factory: ClusterFactory) -> None:
-        """The oldest and another member die at once: each is seen to leave once, and the rest goes on."""
+        """The oldest and another member die at once: each is seen to leave once, and the others continue."""
         async with cluster_factory() as cluster:
             oldest = await cluster.spawn_killable(kit_node(0))
             survivor = await cluster.spawn(kit_node(1))
@@ -558,7 +560,7 @@ class ClusterKit:
 
     @timing_bound
     async def test_return_after_death(self, cluster_factory: ClusterFactory) -> None:
-        """Who comes back under the identity of a dead member is seen to join only after that one was seen to leave."""
+        """A node that returns with the identity of a dead member is seen to join only after that one has left."""
         async with cluster_factory() as cluster:
             first = await cluster.spawn(kit_node(0))
             victim = await cluster.spawn_killable(kit_node(1))
@@ -574,7 +576,7 @@ class ClusterKit:
 
     @timing_bound
     async def test_dead_cluster(self, cluster_factory: ClusterFactory) -> None:
-        """What a cluster leaves behind whose last member was killed does not hinder the next one."""
+        """The state left by a cluster whose last member was killed does not hinder the next cluster."""
         async with cluster_factory() as cluster:
             victim = await cluster.spawn_killable(kit_node(0))
             await victim.broadcast(b"old")
@@ -591,7 +593,7 @@ class ClusterKit:
 
     @timing_bound
     async def test_long_pause(self, cluster_factory: ClusterFactory) -> None:
-        """A member paused too long is seen to leave; when it goes on it knows before it does anything else.
+        """A member paused too long is seen to leave; when it resumes, it knows that before it does anything else.
 
         ``alive`` is False at once, ``events`` ends with ``SessionLost``, ``broadcast`` fails and delivers nothing, and
         its identity can join again.

@@ -43,13 +43,13 @@ def make_driver(module: str, options: str) -> ClusterDriver:
 
 
 class KitMember(ABC):
-    """A member as a check sees it. Its events are gathered in ``seen`` as they come."""
+    """A member as a check sees it. Its events are collected in ``seen`` as they arrive."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.seen: list[Event] = []
         self.lost: str | None = None
-        """Why ``events`` ended with ``SessionLost``; None while it goes on."""
+        """Why ``events`` ended with ``SessionLost``; ``None`` while the session lasts."""
         self._changed = anyio.Event()
 
     def _notify(self) -> None:
@@ -61,7 +61,7 @@ class KitMember(ABC):
         self._notify()
 
     async def until(self, holds: Callable[[], object], within_s: float) -> None:
-        """``holds()`` is true; looked at whenever an event came.
+        """Waits until ``holds()`` is true, and checks it after each event.
 
         :raises AssertionError: it is still false after ``within_s`` seconds; the message has the events.
         """
@@ -84,14 +84,14 @@ class KitMember(ABC):
 
     @abstractmethod
     async def leave(self) -> None:
-        """The context of ``join`` was left in order."""
+        """Leaves the context of ``join`` cleanly."""
 
     async def kill(self) -> None:
-        """It died without a word; nothing of it runs any more."""
+        """Kills the member, so that it cannot notify the others."""
         raise AssertionError("this member cannot be killed")
 
     async def pause(self) -> None:
-        """Nothing of it runs until ``resume``."""
+        """Stops the member until ``resume``."""
         raise AssertionError("this member cannot be paused")
 
     async def resume(self) -> None:
@@ -108,7 +108,7 @@ class SessionMember(KitMember):
         self._gone = anyio.Event()
 
     async def start(self, tasks: anyio.abc.TaskGroup, driver: ClusterDriver, greeting: bytes) -> None:
-        """It joined. Errors of ``join`` are raised here."""
+        """Joins the cluster. Errors of ``join`` are raised here."""
         failure = await tasks.start(self._live, driver, greeting)
         if failure is not None:
             raise failure
@@ -173,7 +173,7 @@ class ProcessMember(KitMember):
     async def start(
         self, tasks: anyio.abc.TaskGroup, command: Sequence[str], greeting: bytes, env: dict[str, str] | None = None
     ) -> None:
-        """It joined. Errors of ``join`` are raised here."""
+        """Starts the process, which joins the cluster. Errors of ``join`` are raised here."""
         await tasks.start(self._live, command, env)
         with anyio.fail_after(START_TIMEOUT_S):
             try:
@@ -183,7 +183,7 @@ class ProcessMember(KitMember):
                 raise
 
     async def hang(self, seconds: float) -> None:
-        """Its event loop stood still for so long, while its other threads ran."""
+        """Blocks its event loop for that long, while its other threads run."""
         await self._call("hang", seconds=seconds)
 
     @property
@@ -229,7 +229,7 @@ class ProcessMember(KitMember):
             self._notify()
 
     async def send(self, op: str, **fields: Any) -> int:  # Any: what JSON takes
-        """The command is on its way; also to a stopped process. Its number, for ``answer``."""
+        """Sends a command, even to a stopped process, and returns its number for ``answer``."""
         assert self._process is not None and self._process.stdin is not None
         self._count += 1
         number = self._count
@@ -258,7 +258,7 @@ class ProcessMember(KitMember):
         await self._call("broadcast", payload=payload.hex())
 
     async def flood(self) -> None:
-        """It broadcasts numbered payloads without end, as fast as it can."""
+        """Makes it broadcast numbered payloads endlessly, as fast as it can."""
         await self._call("flood")
 
     async def update(self, node: Node) -> None:

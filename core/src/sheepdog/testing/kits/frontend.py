@@ -59,7 +59,7 @@ class ThreadExecutor:
     """Worker threads by way of anyio."""
 
     def submit(self, work: Callable[[], T], done: Callable[[Exception | None, T | None], None]) -> None:
-        """Inline: what a front end has for workers is small."""
+        """Runs the work inline, because front ends submit only small pieces."""
         try:
             result = work()
         except Exception as error:
@@ -77,7 +77,7 @@ def make_context(
     measure: Measure = nothing_measured,
     overview: Overview | None = None,
 ) -> FrontEndContext:
-    """What a front end is handed, with the machine's own clock and threads. Volumes in memory take orders, too."""
+    """A front end's context, with the real clock and threads. ``MemoryVolumes`` also get management commands."""
     services = Services(SystemClock(), random.Random(1), ThreadExecutor(), transport)
     orders = MemoryOrders(volumes) if isinstance(volumes, MemoryVolumes) else Orders()
     return FrontEndContext(services, volumes, measure, overview or MemoryOverview(), orders)
@@ -91,7 +91,7 @@ async def serving(
     measure: Measure = nothing_measured,
     overview: Overview | None = None,
 ) -> AsyncIterator[tuple[str, ...]]:
-    """The front end serves inside the block, which gets its addresses; it has ended after the block."""
+    """Runs the front end for the duration of the block, and yields its addresses."""
     network = transport if transport is not None else TcpTransport()
     context = make_context(volumes, network, measure, overview)
     try:
@@ -109,15 +109,15 @@ class FrontEndClient(ABC):
 
     @abstractmethod
     async def read(self, offset: int, length: int) -> bytes:
-        """Bytes of the volume."""
+        """Reads from the volume."""
 
     @abstractmethod
     async def write(self, offset: int, data: bytes) -> None:
-        """The bytes are in the volume."""
+        """Writes to the volume, and returns when the write is complete."""
 
     @abstractmethod
     async def aclose(self) -> None:
-        """The connection is closed in an orderly way."""
+        """Closes the connection cleanly."""
 
 
 async def connect(address: str) -> anyio.abc.ByteStream:
@@ -142,7 +142,7 @@ class FrontEndKit(ABC):
 
     pytestmark: ClassVar = pytest.mark.anyio
 
-    options: ClassVar[str] = "127.0.0.1:0"  # that make the front end listen anywhere
+    options: ClassVar[str] = "127.0.0.1:0"  # make the front end listen on a free port
     bad_options: ClassVar[Sequence[str]] = ("nonsense",)
 
     @abstractmethod
@@ -190,7 +190,7 @@ class FrontEndKit(ABC):
             await until(lambda: volumes.open_count == 0, "the volume to be closed")
 
     async def test_cancelled_closes_everything(self, volumes: MemoryVolumes) -> None:
-        """Cancelled, it disconnects clients, closes their volumes and gives its address back."""
+        """When it is cancelled, it disconnects its clients, closes their volumes and releases its address."""
         async with serving(self.make(self.options), volumes) as addresses:
             client = await self.open(addresses[0], "disk")
             await client.write(0, b"x")
@@ -204,7 +204,7 @@ class FrontEndKit(ABC):
             assert again == addresses
 
     async def test_busy_address_is_a_transport_error(self, volumes: MemoryVolumes) -> None:
-        """An address that somebody listens on is a TransportError, and ``started`` is not called."""
+        """An address that is in use is a TransportError, and ``started`` is not called."""
         async with serving(self.make(self.options), volumes) as addresses:
             second = self.make(self.at(addresses[0]))
             started: list[object] = []
@@ -220,7 +220,7 @@ class FrontEndKit(ABC):
             assert not started
 
     async def test_bad_options_are_config_errors(self, volumes: MemoryVolumes) -> None:
-        """Options that make no sense are a ConfigError, from the constructor or from ``serve``."""
+        """Invalid options are a ConfigError, from the constructor or from ``serve``."""
         for options in self.bad_options:
             context = make_context(volumes, TcpTransport())
             with pytest.raises(ConfigError):
@@ -230,7 +230,7 @@ class FrontEndKit(ABC):
     async def test_garbage_costs_one_connection(
         self, volumes: MemoryVolumes, seed: int, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """Bytes of no sense end the connection they came on (or are ignored), and nothing else."""
+        """Garbage closes its own connection or is ignored, and affects nothing else."""
         generator = random.Random(seed)
         garbage = [
             generator.randbytes(generator.randrange(1, 2000)),

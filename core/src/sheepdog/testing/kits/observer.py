@@ -7,7 +7,7 @@ An observer's test module subclasses ``ObserverKit`` and names the plugin's modu
         def observer(self):
             return my_module
 
-While a sheep runs, what an observer raises is logged and forgotten. Here it fails the check.
+While a sheep runs, what an observer raises is logged and ignored. Here it fails the check.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ Announce = Callable[..., None]
 
 
 def announcer(observer: types.ModuleType) -> Announce:
-    """``announce("sheepdog_started", node=..., epoch=...)``: the observer has heard it, and what it raised comes out.
+    """A function that calls the observer's hooks, and lets its exceptions propagate.
 
-    :raises PluginIncompatible: the module is no observer.
+    For example: ``announce("sheepdog_started", node=..., epoch=...)``.
+
+    :raises PluginIncompatible: the module is not an observer.
     """
     host = PluginHost()
     host.register("observer", observer, "the observer")
@@ -72,7 +74,7 @@ class ObserverKit:
         announce("sheepdog_stopped", node=me)
 
     def test_joins_late(self, announce: Announce) -> None:
-        """A sheep that joins a running cluster may hear of epochs and recovery before its own start."""
+        """A sheep that joins a running cluster may announce epochs and recovery before its own start."""
         me = Node(NodeId.of("::1", 7000), 0, 0, 0)
 
         announce("sheepdog_epoch_changed", epoch=40, nodes=(me,))

@@ -147,7 +147,7 @@ class RedundancyKit:
             assert offset + length == last_offset + last_length
 
     def test_split_gives_one_write_per_shard(self, factory: RedundancyFactory) -> None:
-        """Writes come in order of index and lie inside the shard; together they carry the data once per strip row."""
+        """Writes come in order of index and lie inside the shard; together they carry the data once per stripe."""
         for scheme in self._schemes(factory):
             offset, length = scheme.widen(1000, 2000)
             writes = scheme.split(bytes(length), offset_bytes=offset)
@@ -176,7 +176,7 @@ class RedundancyKit:
 
     @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
     def test_takes_every_kind_of_buffer(self, factory: RedundancyFactory, kind: type) -> None:
-        """bytes, bytearray and memoryview give the same shards, and what was lent is not changed."""
+        """bytes, bytearray and memoryview give the same shards, and the caller's buffer is not changed."""
         content = random.Random(7).randbytes(OBJECT_BYTES)
         for scheme in self._schemes(factory):
             lent = kind(content)
@@ -244,7 +244,7 @@ class RedundancyKit:
             assert scheme.plan_read(0, OBJECT_BYTES, ()) is None
 
     def test_rebuild(self, factory: RedundancyFactory) -> None:
-        """Every shard comes back from any others that suffice."""
+        """Every shard can be rebuilt from any sufficient set of the others."""
         for scheme in self._schemes(factory):
             stored = StoredObject(scheme)
             stored.fill(seed=3)
@@ -273,7 +273,7 @@ class RedundancyKit:
                     assert bytes(scheme.rebuild(index, parts)) == mixed[index], (index, available)
 
     def test_verify(self, factory: RedundancyFactory) -> None:
-        """Shards of one object agree; with a single bit turned in any of them they do not."""
+        """Shards of one object agree; with a single bit flipped in any of them they do not."""
         for scheme in self._schemes(factory):
             stored = StoredObject(scheme)
             stored.fill(seed=5)

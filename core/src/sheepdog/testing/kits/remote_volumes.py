@@ -19,7 +19,7 @@ SIZE = 24 * MiB + 512
 
 
 class RemoteVolumesKit:
-    """Every sentence of the contract that both can show."""
+    """Checks each guarantee of the contract that applies to both the real volumes and the fake."""
 
     @pytest.fixture
     def name(self, request: pytest.FixtureRequest) -> str:
@@ -28,14 +28,14 @@ class RemoteVolumesKit:
 
     @pytest.fixture
     def disk(self, volumes: RemoteVolumes, name: str) -> Iterator[RemoteVolume]:
-        """An open one."""
+        """An open volume."""
         volumes.create(name, SIZE)
         disk = volumes.open(name)
         yield disk
         disk.close()
 
     def test_reads_what_was_written(self, volumes: RemoteVolumes, name: str, disk: RemoteVolume) -> None:
-        """Whatever the borders of requests are, also through another open volume; holes read as zeros."""
+        """Data reads back at any alignment, also through another open of the volume; holes read as zeros."""
         data = os.urandom(9 * MiB + 3)
         disk.write(3 * MiB + 1, data)
         other = volumes.open(name, read_only=True)
@@ -48,7 +48,7 @@ class RemoteVolumesKit:
         other.close()
 
     def test_zeros(self, disk: RemoteVolume) -> None:
-        """What was zeroed reads so, and its neighbours as before."""
+        """A zeroed range reads as zeros, and its neighbours are unchanged."""
         disk.write(0, b"x" * 12 * MiB)
         disk.write_zeroes(MiB, 9 * MiB, may_free=True)
         disk.write_zeroes(11 * MiB, 512, may_free=False)
@@ -59,7 +59,7 @@ class RemoteVolumesKit:
         disk.flush()
 
     def test_holes(self, disk: RemoteVolume) -> None:
-        """Extents cover the range in order, and tell of no data as a hole."""
+        """Extents cover the range in order, and never report data as a hole."""
         disk.write(9 * MiB, b"data")
         found = []
         at = 0
@@ -95,7 +95,7 @@ class RemoteVolumesKit:
                 volumes.find(name, snapshot=snapshot)
 
     def test_grows(self, volumes: RemoteVolumes, name: str, disk: RemoteVolume) -> None:
-        """A volume becomes larger, never smaller; whoever has it open sees that when he looks again."""
+        """A volume grows and never shrinks; an open volume shows the new size after ``refresh``."""
         with pytest.raises(InvalidParameters):
             disk.write(SIZE - 1, b"ab")
         volumes.grow(name, SIZE + MiB)
@@ -108,7 +108,7 @@ class RemoteVolumesKit:
             volumes.grow(name, 1 << 60)
 
     def test_in_use(self, volumes: RemoteVolumes, name: str, disk: RemoteVolume) -> None:
-        """What somebody has open is not deleted."""
+        """An open volume cannot be deleted."""
         with pytest.raises(VdiLocked):
             volumes.delete(name)
 
@@ -129,7 +129,7 @@ class RemoteVolumesKit:
             assert all(threads.map(work, range(1, 20)))
 
     def test_space(self, volumes: RemoteVolumes) -> None:
-        """Some of all there is is free."""
+        """The free space is positive, and at most the total."""
         size, free = volumes.space()
 
         assert 0 < free <= size

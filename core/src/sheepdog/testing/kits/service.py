@@ -46,23 +46,23 @@ from sheepdog.testing.kits.cluster import (
 from sheepdog.testing.kits.cluster_worker import SessionMember
 from sheepdog.testing.processes.services import Server, Tls
 
-SHORT_S = 2.0  # session time where its end is waited for
+SHORT_S = 2.0  # session timeout for checks that wait for it to expire
 LONG_S = 20.0  # session time that a restart of a server does not exhaust
-CONNECT_S = 10.0  # for a join where there is somebody
-IN_VAIN_S = 0.5  # for a join where there is nobody
+CONNECT_S = 10.0  # join timeout when a server is running
+IN_VAIN_S = 0.5  # join timeout when no server is running
 
 
 class Stoppable(Protocol):
     """One server. All calls block."""
 
     def start(self) -> None:
-        """It runs, with what it had on its disk; it need not serve yet."""
+        """Starts the server with the data on its disk. It need not serve yet."""
 
     def wait(self) -> None:
-        """It serves, or does so as soon as enough others run."""
+        """Waits until it serves, or is ready to serve as soon as enough others run."""
 
     def stop(self) -> None:
-        """It died."""
+        """Kills the server."""
 
 
 ServerT = TypeVar("ServerT", bound=Stoppable)
@@ -70,11 +70,11 @@ ServerT = TypeVar("ServerT", bound=Stoppable)
 
 @dataclass
 class KitServers(Generic[ServerT]):
-    """Servers under a check.
+    """The servers that a check uses.
 
-    :param servers: they run.
-    :param driver: makes a driver, for one cluster each time: session time in seconds (the servers may grant another
-        one), servers to know, how long a join tries to reach them.
+    :param servers: they are running.
+    :param driver: makes a driver, always for the same cluster. Its arguments are the session timeout in seconds (the
+        servers may grant another one), the servers to use, and how long a join tries to reach them.
     """
 
     servers: Sequence[ServerT]
@@ -89,7 +89,7 @@ class KitServers(Generic[ServerT]):
 class KitService(KitServers[Server]):
     """A service outside of sheep, of servers that ``sheepdog.testing.processes.services`` started.
 
-    :param spoil: another program writes its own where the driver's cluster is to be. Blocks.
+    :param spoil: writes foreign data at the path of the driver's cluster. It blocks.
     """
 
     spoil: Callable[[], None]
@@ -116,7 +116,7 @@ async def rejoin(
 
 
 async def until_dead(member: SessionMember) -> float:
-    """It does not say that it is alive any more; returns for how many seconds it did."""
+    """Waits until the member no longer reports being alive, and returns for how many seconds it still did."""
     started_s = last_s = anyio.current_time()
     with anyio.fail_after(PATIENCE_S):
         while True:
@@ -128,7 +128,7 @@ async def until_dead(member: SessionMember) -> float:
 
 
 async def until_lost(member: SessionMember) -> None:
-    """Its session is over, and it can send nothing more."""
+    """Waits until the member's session is lost, and checks that it cannot broadcast."""
     await member.until(lambda: member.lost, PATIENCE_S)
     with pytest.raises(SessionLost):
         await member.broadcast(b"ghost")
@@ -148,8 +148,11 @@ class ServersKit:
 
     @timing_bound
     async def test_restart(self, start_servers: StartServers) -> None:
-        """A short restart of the only server, while all talk, costs time: same sessions, same order, nothing is lost or
-        repeated, whether it was on its way when the server stopped or was said while it was not there."""
+        """A short restart of the only server, while all members broadcast, only delays them.
+
+        The sessions and the order stay. No broadcast is lost or repeated, whether it was in flight when the server
+        stopped or was sent while the server was down.
+        """
         servers = await run_sync(start_servers, 1)
         only = servers.servers[0]
         back = anyio.Event()
@@ -224,7 +227,7 @@ class ServersKit:
         assert payloads(again) == [b"mark"]
 
     async def test_nobody_there(self, start_servers: StartServers) -> None:
-        """A join where nobody answers ends in bounded time with ``ClusterUnavailable``, which names the servers."""
+        """A join that no server answers ends in bounded time with ``ClusterUnavailable``, which names the servers."""
         servers = await run_sync(start_servers, 1)
         await run_sync(servers.servers[0].stop)
         driver = servers.driver(SHORT_S, servers.servers, IN_VAIN_S)
@@ -234,7 +237,7 @@ class ServersKit:
 
 
 class ServiceKit(ServersKit):
-    """What must hold besides when the servers are no part of sheep."""
+    """What must also hold when the servers run outside of sheep."""
 
     @pytest.fixture
     def start_service(self) -> StartService:
@@ -247,8 +250,10 @@ class ServiceKit(ServersKit):
 
     @timing_bound
     async def test_partition(self, start_service: StartService) -> None:
-        """A member that is cut off from the majority stops before it is seen to leave, and can come back; the others
-        see it leave once, and go on."""
+        """A member that is cut off from the majority stops before it is seen to leave, and can come back.
+
+        The others see it leave once, and continue.
+        """
         service = await run_sync(start_service, 3)
         servers = service.servers
         own = service.driver(SHORT_S, servers[:1], CONNECT_S)
@@ -258,7 +263,7 @@ class ServiceKit(ServersKit):
             for member in majority:
                 await member.start(tasks, service.driver(LONG_S, servers[1:], CONNECT_S), b"")
             await settle([minority, *majority], b"before")
-            await run_sync(servers[0].pause)  # with whoever knows only this one
+            await run_sync(servers[0].pause)  # also cuts off the member that knows only this server
             await until_dead(minority)
             early = [left(member, minority.node) for member in majority]
             for member in majority:
@@ -280,8 +285,10 @@ class ServiceKit(ServersKit):
 
     @timing_bound
     async def test_hang(self, start_service: StartService) -> None:
-        """While the service does not answer, a member distrusts itself in time, and is lost in the end. It can join
-        again as soon as there are answers, though the service may believe in its old session still."""
+        """While the service hangs, a member stops reporting that it is alive in time, and finally loses its session.
+
+        It can join again as soon as the service answers, even if the service still has its old session.
+        """
         service = await run_sync(start_service, 1)
         driver = service.all(SHORT_S)
         async with anyio.create_task_group() as tasks:
@@ -301,7 +308,7 @@ class ServiceKit(ServersKit):
         assert payloads(again) == [b"mark"]
 
     async def test_foreign_path(self, start_service: StartService) -> None:
-        """Where another program has its own, a join is refused at once, with a message that says what to do."""
+        """If the path holds another program's data, a join is refused at once, with a message that says what to do."""
         service = await run_sync(start_service, 1)
         await run_sync(service.spoil)
         advice = r"not written by this driver.*name another"
@@ -310,7 +317,7 @@ class ServiceKit(ServersKit):
                 pass
 
 
-# whom it talks to, whom it trusts, its own certificate and key, how long a join tries
+# Arguments: the server, the trusted authority, the driver's own certificate and key, and the join timeout.
 TlsDriver: TypeAlias = Callable[[Server, Path, tuple[Path, Path] | None, float], ClusterDriver]
 StartTls: TypeAlias = Callable[[Path, ExitStack, Tls], Server]
 
@@ -322,7 +329,7 @@ class TlsKit:
     wrong_name: str
     """What the message says of a server whose certificate is for another name."""
     strange_client = ""
-    """What it says when the server does not accept our certificate, as far as the library tells."""
+    """What it says when the server rejects our certificate, as far as the library reports that."""
 
     @pytest.fixture
     def start_tls(self) -> StartTls:
@@ -352,9 +359,9 @@ class TlsKit:
 
     @timing_bound
     async def test_tls_refused(self, start_tls: StartTls, tls_driver: TlsDriver, tmp_path: Path) -> None:
-        """Whom one side does not trust the other side does not talk to, and the message says so.
+        """A connection is refused if either side does not trust the other, and the message says so.
 
-        That holds for a server of another authority or with another name, and for a client with a strange certificate
+        That holds for a server of another authority or with another name, and for a client with a foreign certificate
         or none.
         """
         authority, stranger = Authority(tmp_path / "authority"), Authority(tmp_path / "stranger")
@@ -371,7 +378,7 @@ class TlsKit:
             ):
                 message, limit_s = "", 1.0
                 with anyio.move_on_after(PATIENCE_S):
-                    # On a busy machine a short attempt ends before anybody knows what is wrong.
+                    # On a busy machine, a short attempt times out before the cause is known.
                     while not message or words not in message:
                         with pytest.raises(ClusterUnavailable) as refusal:
                             async with tls_driver(who, ca, certificate, limit_s).join(kit_node(0), b""):

@@ -126,7 +126,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
 
     @pytest.mark.parametrize(("offset", "length"), [(4 * KiB, 4 * KiB), (0, 512), (7, 10_000), (60 * KiB, 4 * KiB)])
     def test_try_write(self, store: ObjectStore, offset: int, length: int) -> None:
-        """Either the bytes are replaced, or the answer says that nothing happened; in either case ``write`` goes on."""
+        """It either writes the bytes, or returns False and changes nothing; ``write`` works after both."""
         put(store, KEY, content(1, 64 * KiB))
         for turn in range(3):
             expected = bytearray(get(store, KEY))
@@ -156,7 +156,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
         assert get(store, KEY) == original
 
     def test_strips_are_apart(self, store: ObjectStore) -> None:
-        """A whole copy and every strip of one object are shards of their own."""
+        """The replica and each erasure-coded shard of one object are stored separately."""
         keys = [ShardKey(KEY.oid, index) for index in (-1, 0, 1, 15)]
         for key in keys:
             put(store, key, bytes([key.index & 0xFF]) * 100)
@@ -210,7 +210,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
         assert list(store.keys()) == [OTHER]
 
     def test_remove_many(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
-        """Exactly the named live shards go, whether or not all of them exist, and ``sync`` makes that last."""
+        """Exactly the named live shards are removed, even if some do not exist, and ``sync`` makes that durable."""
         keys = [ShardKey(KEY.oid + 1000 + number) for number in range(80)]
         for key in (KEY, *keys[1:]):
             put(store, key, b"data")
@@ -278,7 +278,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
         ):
             with pytest.raises(ObjectNotFound):
                 attempt()
-        with suppress(ObjectNotFound):  # as good an answer
+        with suppress(ObjectNotFound):  # also a valid answer
             assert store.try_read_into(KEY, buffer, offset_bytes=0) is None
 
     def test_remove(self, store: ObjectStore) -> None:
@@ -294,7 +294,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
             store.remove(KEY)
 
     def test_keys_ascend(self, store: ObjectStore) -> None:
-        """``keys`` gives every live shard once, ordered by object and strip, and nothing that was set aside."""
+        """``keys`` yields every live shard once, ordered by object and shard index, and no stale version."""
         for key in random.Random(1).sample(ASSORTED, len(ASSORTED)):
             put(store, key, b"data")
         put(store, ShardKey(data_oid(5, 5)), b"old")
@@ -308,7 +308,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
 
     @pytest.mark.parametrize("sparse", [False, True])
     def test_extents(self, store: ObjectStore, sparse: bool) -> None:
-        """What lies outside of the extents of a shard is zeros, also after changes and of a version set aside."""
+        """Everything outside the extents of a shard is zeros, also after changes and in a stale version."""
         store.create(KEY, b"first", offset_bytes=70_000, size_bytes=3 * MiB + 5, sparse=sparse, durable=False)
         store.write(KEY, b"then", offset_bytes=2 * MiB, durable=False)
         store.discard(KEY, offset_bytes=64 * KiB, length_bytes=8 * KiB, durable=False)
@@ -350,7 +350,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
         assert store.digest(KEY, cache=True) == hashlib.sha1(b"replaced").digest()
 
     def test_verify_counts(self, store: ObjectStore) -> None:
-        """Verifying says how far it came, short only at the end of the shard, and misses a missing one."""
+        """Verifying returns its byte count, which is short only at the shard's end, and raises for a missing shard."""
         put(store, KEY, content(1, 10_000))
 
         assert store.verify(KEY, offset_bytes=0, length_bytes=4 * KiB).count == 4 * KiB
@@ -374,7 +374,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
     def test_time_of_the_last_change(
         self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions
     ) -> None:
-        """A store that tells when a shard was changed last tells the same as long as nothing is written to it."""
+        """If a store reports a shard's modification time, that stays the same until the shard is written."""
         put(store, KEY, content(1, 10_000))
         store.write(KEY, b"more", offset_bytes=5, durable=False)
         modified = store.modified_ns(KEY)
@@ -425,7 +425,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
             store.write(KEY, b"data", offset_bytes=0, durable=False)
 
     def test_stale_keys_ascend(self, store: ObjectStore) -> None:
-        """Every version that was set aside is listed once, ordered by object, strip and epoch (as numbers)."""
+        """Every stale version is listed once, ordered by object, shard index and epoch (as numbers)."""
         expected = []
         for key in (KEY, ShardKey(KEY.oid, 2), INODE):
             for epoch in (10, 9, 100):
@@ -558,7 +558,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
         second.close()
 
     def test_unknown_disk(self, store: ObjectStore, tmp_path: Path) -> None:
-        """Removing a disk that is none of ours is refused and changes nothing."""
+        """Removing a disk that the store does not have is refused and changes nothing."""
         put(store, KEY, b"data")
         before = store.disks()
 
@@ -620,7 +620,7 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, Shar
             list(readers)
 
     def test_discard(self, store: ObjectStore) -> None:
-        """What is discarded reads as zeros and nothing beside it changes; the store tells when nothing is left."""
+        """A discarded range reads as zeros and nothing else changes; ``blank`` reports when no data is left."""
         data = content(1, 64 * KiB)
         put(store, KEY, data)
 

@@ -1,4 +1,4 @@
-"""Checks of the object store contract: whole contents that take each other's place. Part of the kit."""
+"""Checks of the object store contract: replacing a shard's whole content by a staged one. Part of the kit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class ExchangeChecks:
         return staged
 
     def test_exchange(self, store: ObjectStore) -> None:
-        """What is staged is the shard after the exchange only; what it replaced comes back until it is released."""
+        """Staged content takes effect only with the exchange; the old content can be put back until it is released."""
         staged = self._staged(store, 3)
         assert get(store, KEY) == content(1, 64 * KiB)
         store.exchange(staged)
@@ -40,7 +40,7 @@ class ExchangeChecks:
         assert list(store.keys()) == [KEY, OTHER] and not list(store.stale_keys())
 
     def test_unstage(self, store: ObjectStore) -> None:
-        """What was given up is no shard and becomes none."""
+        """Unstaged content does not change the shard, and cannot be exchanged any more."""
         staged = self._staged(store, 3)
         for _ in range(2):
             store.unstage(staged)

@@ -14,13 +14,15 @@ PIECE = 256 * KiB
 
 
 class IncomingChecks:
-    """Pieces in any order, beside each other; all of them or nothing."""
+    """Pieces may arrive in any order and concurrently; the shard appears whole or not at all."""
 
     @pytest.mark.parametrize("sparse", [False, True])
     @pytest.mark.parametrize("durable", [False, True])
     def test_pieces_make_a_shard(self, store: ObjectStore, sparse: bool, durable: bool) -> None:
-        """Whatever the order of the pieces, also at once: the shard has them all, zeros where there were none or where
-        they had zeros, and its full size. Until it is finished nobody sees any of it."""
+        """Whatever the order of the pieces, the shard has them all, zeros in the gaps, and its full size.
+
+        None of it is visible until it is finished.
+        """
         size = 8 * PIECE + 5000
         expected = bytearray(size)
         pieces = {3: content(3, PIECE), 0: content(1, PIECE), 8: content(8, 5000), 5: bytes(PIECE), 7: content(7, 100)}
@@ -66,7 +68,7 @@ class IncomingChecks:
         assert get(store, KEY) == bytes(10_000)
 
     def test_discarded_pieces(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
-        """What is given up leaves nothing, what was never finished is gone when the store is opened again."""
+        """A discarded shard leaves nothing, and an unfinished one is gone when the store is opened again."""
         used = store.usage().used_bytes
         given_up, forgotten = (store.receive(KEY, 2 * PIECE, sparse=False) for _ in range(2))
         for incoming in (given_up, forgotten):
@@ -82,7 +84,7 @@ class IncomingChecks:
         again.close()
 
     def test_pieces_of_a_store_that_was_emptied(self, store: ObjectStore) -> None:
-        """A shard that was arriving while the store was wiped is never a part of what it was to be."""
+        """A shard that was arriving while the store was wiped ends up complete or absent, never partial."""
         whole = content(5, 3 * PIECE)
         incoming = store.receive(KEY, len(whole), sparse=False)
         incoming.write(whole[:PIECE], offset_bytes=0)
@@ -119,7 +121,7 @@ class IncomingChecks:
         assert store.summary(KEY) != store.summary(OTHER) or not store.summary(KEY)
 
     def test_no_shard_is_taken_from_an_unfit_one(self, store: ObjectStore) -> None:
-        """One of another size, or none at all, is no source, and nothing is left of the attempt."""
+        """A source that is missing or has another size is refused, and nothing is left of the attempt."""
         put(store, OTHER, content(1, 8 * KiB))
         for size, source in ((PIECE, OTHER), (8 * KiB, KEY)):
             incoming = store.receive(KEY, size, sparse=False)

@@ -283,7 +283,7 @@ class InterfaceChecks:
         assert not shared or get(ordered, NEXT) == DATA
 
     def test_files_have_the_bytes_of_the_shard(self, store: ObjectStore) -> None:
-        """Whatever the store lends out reads like ``read_into``."""
+        """The file descriptors that the store exposes read the same bytes as ``read_into``."""
         direct = _having(store, DirectFiles)  # type: ignore[type-abstract]  # an interface
         put(store, KEY, DATA)
         wanted = get(store, KEY, BLOCK, BLOCK)
@@ -299,7 +299,7 @@ class InterfaceChecks:
                 assert len(found) or theirs.recv(2 * BLOCK) == wanted
 
     def test_under_checksums(self, store: ObjectStore, tmp_path: Path) -> None:
-        """Core can keep checksums for the store: what is written through them reads back, what is not is noticed."""
+        """Core can keep checksums for the store: writes through them read back, and writes past them are detected."""
         (tmp_path / "beside").mkdir()
         checked = checksummed(store, ChecksumFiles(str(tmp_path / "beside"), durable=True))
         put(checked, KEY, content(1, 40 * KiB))

@@ -19,7 +19,7 @@ OTHER = ShardKey(data_oid(VID, 1))
 INODE = ShardKey(inode_oid(VID))
 INODE_BYTES = 12_587_576
 
-# One of each kind, whole copies and strips, two volumes.
+# One key of each kind, with replicas and erasure-coded shards of two volumes.
 ASSORTED = sorted(
     [
         *(ShardKey(data_oid(vid, index), strip) for vid in (1, VID) for index in (0, 7) for strip in (-1, 0, 12)),
@@ -38,7 +38,7 @@ def content(seed: int, size: int) -> bytes:
 
 
 def put(store: ObjectStore, key: ShardKey, data: bytes, *, durable: bool = False) -> None:
-    """The shard holds exactly ``data``."""
+    """Creates the shard with exactly ``data``."""
     store.create(key, data, offset_bytes=0, size_bytes=len(data), sparse=False, durable=durable)
 
 
@@ -50,7 +50,7 @@ def get(store: ObjectStore, key: ShardKey, size: int | None = None, offset: int 
 
 
 def get_stale(store: ObjectStore, key: ShardKey, epoch: int) -> bytes:
-    """All bytes of a version that was set aside."""
+    """All bytes of a stale version."""
     buffer = bytearray(store.stale_size(key, epoch))
     assert store.read_stale_into(key, epoch, memoryview(buffer), offset_bytes=0) == len(buffer)
     return bytes(buffer)

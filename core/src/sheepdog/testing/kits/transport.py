@@ -39,16 +39,16 @@ TRIO = pytest.param(("trio", {}), id="trio")
 
 
 async def until(condition: Callable[[], object], what: str = "the condition", deadline_s: float = DEADLINE_S) -> None:
-    """``condition()`` is true. Fails the test when that takes longer than the deadline."""
+    """Waits until ``condition()`` is true. Fails the test when that takes longer than the deadline."""
     with anyio.move_on_after(deadline_s):
-        while not condition():  # the condition is the tester's, nothing announces it
+        while not condition():  # polls, because no event announces a test's condition
             await anyio.sleep(0.001)
         return
     raise AssertionError(f"after {deadline_s} s still waiting for {what}")
 
 
 class RecordingReceiver:
-    """Keeps everything that it is told and fails loudly when calls overlap or follow the end."""
+    """Records all calls of the transport, and records a fault when calls overlap or follow ``closed``."""
 
     def __init__(self, channel: Channel, buffer_bytes: int = 64 * KiB) -> None:
         self.channel = channel
@@ -167,8 +167,8 @@ class TransportKit:
 
     @pytest.fixture
     def dead_address(self) -> Iterator[Address]:
-        """An address where nobody listens."""
-        with socket.socket() as bound:  # bound and not listening: refused, and nobody else can take it
+        """An address without a listener."""
+        with socket.socket() as bound:  # bound but not listening: connections are refused, and the port stays ours
             bound.bind(("127.0.0.1", 0))
             yield f"127.0.0.1:{bound.getsockname()[1]}"
 
@@ -219,7 +219,7 @@ class TransportKit:
             assert not client.channel.remote.endswith(":0")
 
     async def test_refused(self, transport: Transport, dead_address: Address) -> None:
-        """Where nobody listens, connect raises TransportError and makes no receiver."""
+        """Without a listener, connect raises TransportError and makes no receiver."""
         ours = Server()
 
         with anyio.fail_after(DEADLINE_S), pytest.raises(TransportError):
@@ -236,7 +236,7 @@ class TransportKit:
             await transport.listen(address, RecordingReceiver)
 
     async def test_busy(self, transport: Transport, listen_address: Address) -> None:
-        """A second listener on the same address is a TransportError, and the first goes on."""
+        """A second listener on the same address is a TransportError, and the first keeps working."""
         server = await self.serve(transport, listen_address)
 
         with pytest.raises(TransportError):
@@ -246,7 +246,7 @@ class TransportKit:
         await until(lambda: server.receivers, "the connection to be accepted")
 
     async def test_shared_port(self, transport: Transport, listen_address: Address) -> None:
-        """Where it can, several listen at one address, and each gets some connections. Else the second is refused."""
+        """If the transport can share a port, each listener gets some connections. Otherwise the second is refused."""
         first, second = transport.sharing_ports(), transport.sharing_ports()
         servers = [await self.serve(first, listen_address)]
         try:
@@ -267,7 +267,7 @@ class TransportKit:
                     await one.aclose()
 
     async def test_listener_closes(self, transport: Transport, listen_address: Address) -> None:
-        """After aclose of the listener nobody can connect; connections made before go on; the address is free again."""
+        """A closed listener refuses new connections and frees its address; existing connections keep working."""
         server = await self.serve(transport, listen_address)
         client = await self.connect(transport, server)
         await until(lambda: server.receivers, "the connection to be accepted")
@@ -565,7 +565,7 @@ class TransportKit:
         assert client.faults == server.faults == []
 
     async def test_write_to_a_gone_peer(self, transport: Transport, listen_address: Address) -> None:
-        """Writing to a peer that aborted never raises; closed() tells."""
+        """Writing to a peer that aborted never raises; closed() reports it."""
         client, server = await self.pair(transport, listen_address)
 
         server.channel.abort()
@@ -580,7 +580,7 @@ class TransportKit:
         assert client.errors[0] is None or isinstance(client.errors[0], TransportError)
 
     async def test_peer_ends_while_paused(self, transport: Transport, listen_address: Address) -> None:
-        """A paused channel delivers what came before the peer's end, then tells of the end, once it is resumed."""
+        """A paused channel delivers what came before the peer's end, then reports the end, once it is resumed."""
         client, server = await self.pair(transport, listen_address)
         server.channel.pause_reading()
         client.channel.write([b"last words"])
@@ -631,7 +631,7 @@ class TransportKit:
             await probe.aclose()
 
     async def test_refusing_acceptor(self, transport: Transport, listen_address: Address) -> None:
-        """A connection that is closed from inside accept ends in order, and the listener goes on."""
+        """A connection that is closed from inside accept ends cleanly, and the listener keeps working."""
         server = await self.serve(transport, listen_address)
         server.on_accept = lambda receiver: receiver.channel.close()
         clients: list[RecordingReceiver] = []

@@ -2,15 +2,15 @@
 
 Everything comes from Debian packages that are downloaded and unpacked into a directory of ours, so neither root nor an
 installation is needed. The disk has GRUB in its first megabyte and one ext4 partition with the kernel, an initial RAM
-disk and a secret that only somebody who reads this disk can know. The guest's program prints the secret on the serial
+disk and a secret that can only be known by reading this disk. The guest's program prints the secret on the serial
 console, and then again and again writes a mebibyte, syncs, drops its caches, reads it back, compares, and prints
-``io N ok`` (or ``io N BAD``). These lines are its own: the kernel, which would write its warnings into the middle of
-them, is silent until it panics, and what the boot loader left unfinished ends before the first one.
+``io N ok`` (or ``io N BAD``). Nothing else garbles these lines: the kernel prints no warnings unless it panics, and the
+boot loader's unfinished line is ended first.
 
-Where the disk is larger than the image, each mebibyte behind it is a *slot*. In each round the guest writes the first
-page of a slot that it has not touched, and the second page of one that it wrote lately, and reads again what the slots
-around have: its own last words, or what ``fresh_slot`` says of a slot that it has not come to. No cache of the guest's
-takes part in that. ``slot S BAD`` and what it read instead are told when something else comes.
+Where the disk is larger than the image, each mebibyte after it is a *slot*. In each round the guest writes the first
+page of a slot that it has not touched, and the second page of one that it wrote lately, and rereads the nearby slots.
+They must hold what it wrote last, or the content of ``fresh_slot`` if it has not reached them. These accesses bypass
+the guest's caches. On a mismatch it prints ``slot S BAD`` and what it read.
 """
 
 from __future__ import annotations
@@ -104,12 +104,12 @@ def fetch_packages(names: Sequence[str], directory: Path) -> Path:
 
 
 def fresh_slot(slot: int) -> bytes:
-    """What the guest expects in the first page of a slot that it has not written yet: each second one has a content."""
+    """What the guest expects in the first page of a slot that it has not written yet. Every second slot has content."""
     return f"template {slot}\n".encode().ljust(4096, b"\0") if slot % 2 == 0 else b""
 
 
 def written_slot(slot: int, rounds: int) -> list[bytes]:
-    """The first two pages of a slot after so many rounds of the guest, as far as it had come to them by then."""
+    """The first two pages of a slot, as far as the guest has written them after that many rounds."""
     pages = [(page, slot + 3 * page) for page in range(2) if slot + 3 * page <= rounds]
     return [(f"slot {slot} page {page} round {number}\n".encode() * 4096)[:4096] for page, number in pages]
 
@@ -128,7 +128,7 @@ def run_tool(command: Sequence[str], cwd: Path | None = None) -> bytes:
 
 
 def kernel_package(meta_package: str) -> str:
-    """The kernel package that one of Debian's meta-packages stands for."""
+    """The kernel package that one of Debian's meta-packages depends on."""
     lines = run_tool(["apt-cache", "depends", meta_package]).decode().splitlines()
     for line in lines:
         if line.strip().startswith("Depends: linux-image-"):
@@ -137,7 +137,7 @@ def kernel_package(meta_package: str) -> str:
 
 
 def build_boot_image(target: Path, work: Path, *, secret: str) -> None:
-    """``target`` is a raw disk of ``IMAGE_BYTES`` that boots under ``qemu-system-x86_64`` with a virtio disk.
+    """Writes ``target``, a raw disk of ``IMAGE_BYTES`` that boots under ``qemu-system-x86_64`` with a virtio disk.
 
     :param work: an empty directory for intermediate files (about 250 MB); the caller removes it.
     :param secret: printed by the guest, which can only know it from the disk.
@@ -174,7 +174,7 @@ def build_boot_image(target: Path, work: Path, *, secret: str) -> None:
 
 
 def _make_boot_code(root: Path, work: Path) -> bytes:
-    """Boot sector and GRUB, which finds itself in the sectors behind it."""
+    """The boot sector, followed by GRUB's core image."""
     modules = root / "usr/lib/grub/i386-pc"
     config = work / "grub.cfg"
     config.write_text(_GRUB)

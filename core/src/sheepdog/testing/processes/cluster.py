@@ -1,8 +1,8 @@
 """A cluster of real sheep processes, for integration tests, examples and measurements.
 
-``SheepCluster`` starts as many ``sheep`` as asked, each with a directory, a port and a zone of its own, and knows how
-to hurt them: kill, stop, pause, restart. Nothing is assumed about time: whatever is waited for is polled until a
-deadline, and a process that ends while it is waited for fails at once with the end of its log.
+``SheepCluster`` starts as many ``sheep`` as asked, each with a directory, a port and a zone of its own, and can kill,
+stop, pause and restart them. It uses no fixed delays: every wait polls until a deadline, and fails at once with the end
+of the log if a process exits.
 
 There are two setups. ``classic``, the default, uses the local driver, plain TCP and ``-n``; all sheep start together
 and the cluster is formatted afterwards. ``init`` is what ``sheep init`` and ``sheep join`` make: Raft with its default
@@ -70,9 +70,9 @@ _SHARD_NAME = re.compile(r"([0-9a-f]{16})(?:_(\d+))?")
 
 
 def wait_until(true: Callable[[], bool], what: str, *, timeout_s: float = START_S) -> None:
-    """``true()`` returned True before the deadline.
+    """Waits until ``true()`` returns True.
 
-    :raises ClusterFailure: it did not.
+    :raises ClusterFailure: it did not before the deadline.
     """
     deadline = time.monotonic() + timeout_s
     while not true():
@@ -129,7 +129,7 @@ class SheepCluster:
         thin: bool | None = None,
         nvme: str | None = None,
     ) -> None:
-        """:raises OSError: somebody else has one of ``ports``."""
+        """:raises OSError: one of ``ports`` is in use."""
         self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
         kind = os.environ.get("SHEEPDOG_TEST_KIND", "thin" if self.setup == "init" else "classic")
         self.thin = kind == "thin" if thin is None else thin
@@ -156,7 +156,7 @@ class SheepCluster:
         self.base = Path(tempfile.mkdtemp(prefix="sheep-")) if base is None else base
         self.base.mkdir(parents=True, exist_ok=True)
         self.credentials: Credentials | None = None
-        """What clients show to sheep with TLS."""
+        """The certificate that clients present to sheep with TLS."""
         if (transport or default_transport) == "tls" and "--transport" not in options:
             self._make_certificates()
         self._services = ExitStack()
@@ -194,7 +194,7 @@ class SheepCluster:
             self.close()
             raise
 
-    # ---- life
+    # ---- starting and stopping
 
     def _make_certificates(self) -> None:
         from sheepdog.toolkit.pki.authority import Authority
@@ -206,7 +206,7 @@ class SheepCluster:
         self.credentials = Credentials(self.certificate(Role.ADMINISTRATOR))
 
     def certificate(self, role: Role) -> str:
-        """The path of one that all of that role have here, where there are some."""
+        """The path of the certificate that all users of that role share, if the cluster has TLS."""
         return str(self.base / f"{role.value}.pem")
 
     def _make_specs(self) -> list[str]:
@@ -227,7 +227,7 @@ class SheepCluster:
                 f"driver {self.driver!r} needs the test tools here ({error}); try: pip install 'sheepdog-core[testing]'"
             ) from None
 
-        # Not in ``base``, which may be on a small disk: etcd sets 64 MiB aside at its start.
+        # Not in ``base``, which may be on a small disk: etcd preallocates 64 MiB at its start.
         base = Path(self._services.enter_context(tempfile.TemporaryDirectory(prefix="sheep-services-")))
         if self.driver in ("zk", "zookeeper"):
             server = services.start_zookeeper(base, self._services)
@@ -253,7 +253,7 @@ class SheepCluster:
         self.close()
 
     def start(self) -> None:
-        """All sheep are members of one cluster and answer; with the setup ``init`` only the first one does.
+        """Starts all sheep and waits until they are members; with the setup ``init``, only the first one.
 
         :raises ClusterFailure: one ended or did not answer in time.
         """
@@ -263,7 +263,7 @@ class SheepCluster:
         self._balance(1)
 
     def grow(self) -> None:
-        """The sheep that have never run have joined, one after the other, and got their votes as by ``sheep join``.
+        """Starts the sheep that have never run, one after the other, and gives them votes as ``sheep join`` does.
 
         :raises ClusterFailure: one ended or did not answer in time.
         """
@@ -277,7 +277,7 @@ class SheepCluster:
         return [sheep for sheep in self.sheep if sheep.process is None] if self.setup == "init" else []
 
     def _balance(self, hosts: int) -> None:
-        """The first ``hosts`` sheep have the Raft votes that are due, and every later start names the voters."""
+        """Adds the Raft voters that the first ``hosts`` sheep call for, and names them in every later start."""
         if self._raft is not None:
             with self.connect(hosts - 1, timeout_s=self.start_s) as connection:
                 self._raft.balance(connection, hosts)
@@ -285,7 +285,7 @@ class SheepCluster:
 
     def _start(self, sheep: Sheep) -> None:
         if self._remembered is not None and sheep.killed:
-            # With this driver a sheep that comes back too early ends with a message, and is to be started once more.
+            # With this driver, a sheep that returns before its old session has expired exits with an error.
             remembered = self._remembered
             wait_until(lambda: not remembered(sheep.port), f"the old session of sheep {sheep.index} to end")
         sheep.killed = False
@@ -297,7 +297,7 @@ class SheepCluster:
         sheep.start(self._specs[sheep.index], options, sync=self.sync)
 
     def close(self) -> None:
-        """No process, no port and no temporary file is left. Repeating it is harmless."""
+        """Kills the processes, and releases the ports and the temporary files. Repeating it is harmless."""
         for sheep in self.sheep:
             sheep.release()
         self._services.close()
@@ -308,16 +308,16 @@ class SheepCluster:
 
     @property
     def shards(self) -> int:
-        """How many files hold an object of a volume with the cluster's redundancy: its copies, or its strips.
+        """The number of replicas or shards of an object with the cluster's redundancy.
 
-        As many holders has its inode, which is always a copy.
+        The inode, which is always replicated, has as many replicas.
         """
         data, _, parity = self.redundancy.partition(":")
         return int(data) + int(parity or 0)
 
     @property
     def needed(self) -> int:
-        """How many of these files are enough to read the object."""
+        """How many of the replicas or shards are enough to read an object."""
         data, _, parity = self.redundancy.partition(":")
         return int(data) if parity else 1
 
@@ -327,7 +327,7 @@ class SheepCluster:
         voters = 1 if len(self.sheep) < 3 or self.driver != "raft" else 3 if len(self.sheep) < 5 else 5
         return max(self.needed, voters // 2 + 1)
 
-    # ---- doing
+    # ---- commands and connections
 
     def format(self, *arguments: str) -> None:
         """``dog cluster format`` with the store and the redundancy of this cluster, and what else is given.
@@ -393,18 +393,18 @@ class SheepCluster:
 
         return Connection(self.sheep[index].address, connect=open_with_timeout)
 
-    # ---- hurting
+    # ---- faults
 
     def kill(self, index: int) -> None:
-        """``kill -9``: the sheep is gone without a word."""
+        """``kill -9``: the sheep dies without notifying the others."""
         self.sheep[index].end(signal.SIGKILL)
 
     def stop(self, index: int) -> int:
-        """SIGTERM: the sheep left in order; returns its exit code."""
+        """SIGTERM: the sheep leaves cleanly. Returns its exit code."""
         return self.sheep[index].end(signal.SIGTERM)
 
     def pause(self, index: int) -> None:
-        """SIGSTOP: the sheep is there and does nothing."""
+        """SIGSTOP: the sheep freezes."""
         self.sheep[index].signal(signal.SIGSTOP)
         self.sheep[index].paused = True
 
@@ -414,7 +414,7 @@ class SheepCluster:
         self.sheep[index].paused = False
 
     def restart(self, index: int, *, wait: bool = True) -> None:
-        """The sheep runs again on its directory and port. With ``wait`` all that run are members again."""
+        """Restarts the sheep on its directory and port. With ``wait``, waits until all running sheep are members."""
         sheep = self.sheep[index]
         if sheep.running:
             sheep.end(signal.SIGTERM)
@@ -427,7 +427,7 @@ class SheepCluster:
     def _refused_for_its_former_session(self, sheep: Sheep, deadline: float) -> bool:
         """Starts the sheep; True when ZooKeeper's driver did not let it in because its former session still lives.
 
-        The sheep ends with an error then, as the original does, and is for its service manager to start again.
+        The sheep ends with an error then, as the original does, and its service manager must restart it.
         """
         before = sheep.log_bytes()
         self._start(sheep)
@@ -439,7 +439,7 @@ class SheepCluster:
             time.sleep(POLL_S)
         return time.monotonic() < deadline and b"Previous zookeeper session exist" in sheep.log_since(before)
 
-    # ---- looking and waiting
+    # ---- inspecting and waiting
 
     @property
     def live(self) -> list[Sheep]:
@@ -457,7 +457,7 @@ class SheepCluster:
             return {node.id.port for node in admin.node_list(connection.request)}
 
     def wait_members(self, *, timeout_s: float = START_S) -> None:
-        """Every live sheep sees exactly the live ones, in one and the same epoch.
+        """Waits until every live sheep sees exactly the live ones, in the same epoch.
 
         After an outage the last member is listed a moment before the cluster serves again. If all sheep are live, this
         waits a few seconds for that too.
@@ -482,7 +482,7 @@ class SheepCluster:
         return False
 
     def wait_recovered(self, *, timeout_s: float = 60.0) -> None:
-        """Every live sheep sees the live ones and has nothing left to recover."""
+        """Waits until every live sheep sees the live ones and has nothing left to recover."""
         self.wait_members(timeout_s=timeout_s)
         watched = self.live
 
@@ -510,9 +510,9 @@ class SheepCluster:
             time.sleep(POLL_S)
 
     def census(self) -> dict[tuple[int, int], list[int]]:
-        """Which sheep have which shard on disk: (oid, strip or -1) -> indexes of sheep. Looks at files, not at answers.
+        """Maps (oid, shard index or -1) to the indexes of the sheep that store it, by reading their disks.
 
-        Stale copies, temporary files and dead sheep's disks: only the last of these are counted.
+        The disks of dead sheep count; stale versions and temporary files do not.
         """
         found: dict[tuple[int, int], list[int]] = {}
         for sheep in self.sheep:

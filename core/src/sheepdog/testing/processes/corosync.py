@@ -1,8 +1,8 @@
 """Private Corosync daemons for tests, each in a network namespace of its own.
 
-Clients find the daemon of their network namespace, and there can be one; so nothing here ever meets the one of the
-host. Whoever is to talk to a daemon is told its ``namespace``. Its files are below a directory of the test, also those
-that it would have in ``/run``.
+Clients find the single daemon of their network namespace, so these daemons never interfere with the host's. A client of
+a daemon is given its ``namespace``. Its files are below a directory of the test, also those that it would have in
+``/run``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from sheepdog.testing.processes import network
 from sheepdog.testing.processes.network import Network
 from sheepdog.testing.processes.server import Server, missing_service, start_all
 
-TOKEN_MS = 300  # a ring notices after that time that a daemon is silent, and needs a little more to do without it
+TOKEN_MS = 300  # a ring notices a silent daemon after this time, and needs a little longer to re-form
 SHARED_MEMORY = Path("/dev/shm")
 
 CONFIGURATION = """

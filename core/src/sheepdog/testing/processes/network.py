@@ -125,7 +125,7 @@ class Network:
         self.close()
 
     def close(self) -> None:
-        """No namespace is left. What still runs inside keeps its own until it ends."""
+        """Deletes the namespaces. A process that still runs in one keeps it until it exits."""
         for name in (*(self.namespace(index) for index in range(self.count)), self._hub):
             if (NAMESPACES / name).exists():
                 _ip("netns", "del", name, check=False)
@@ -147,7 +147,7 @@ class Network:
         _ip("-n", self._hub, "link", "set", f"second{index}", "nomaster")
 
     def command(self, index: int) -> list[str]:
-        """What stands in front of a command that is to run beside the sheep; the process is the command itself."""
+        """The prefix that runs a command in the sheep's namespace. It execs the command, so the pid stays the same."""
         return ["ip", "netns", "exec", self.namespace(index)]
 
     @contextmanager
@@ -161,7 +161,7 @@ class Network:
                 _enter(home.fileno())
 
     def split(self, *groups: Sequence[int]) -> None:
-        """Only sheep of one group reach each other; who is in none of them reaches nobody."""
+        """Only sheep of the same group reach each other; a sheep that is in no group is isolated."""
         alone = set(range(self.count)).difference(*groups)
         for number, group in enumerate((*groups, *((index,) for index in sorted(alone)))):
             bridge = self._bridge(str(number))
@@ -169,7 +169,7 @@ class Network:
                 _ip("-n", self._hub, "link", "set", f"port{index}", "master", bridge)
 
     def heal(self) -> None:
-        """Everybody reaches everybody."""
+        """All sheep reach each other again."""
         self.split(range(self.count))
 
     def drop(self, *selections: Packets) -> None:

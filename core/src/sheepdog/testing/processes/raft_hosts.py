@@ -22,7 +22,7 @@ ANSWER_BYTES_MAX = 4096
 
 
 class RaftHosts:
-    """Knows who votes, and the ``sheep -c`` argument that follows from it for each host.
+    """Tracks the voters, and derives the ``sheep -c`` argument of each host from them.
 
     :param addresses: the Raft address of each host, in the order in which they join.
     :param secret: the file that the cluster's secret is written to.
@@ -45,7 +45,7 @@ class RaftHosts:
         return f"raft:{','.join(peers)},password-file={self._secret},self=none,listen={own}"
 
     def balance(self, connection: Connection, hosts: int) -> None:
-        """As many of the first ``hosts`` hosts vote as their number calls for.
+        """Adds voters among the first ``hosts`` hosts, until there are as many as that number calls for.
 
         :raises ClusterFailure: the sheep behind ``connection`` refused to add a voter.
         """

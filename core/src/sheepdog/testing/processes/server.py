@@ -22,7 +22,7 @@ START_S = 60.0
 
 
 def missing_service(reason: str) -> None:
-    """The calling test is skipped, or fails where CI is set."""
+    """Skips the calling test, or fails it where CI is set."""
     if os.environ.get("CI"):
         pytest.fail(reason)
     pytest.skip(reason)
@@ -44,10 +44,10 @@ class Server(ABC):
 
     @abstractmethod
     def serving(self) -> bool:
-        """It answers clients at this moment."""
+        """Whether it answers clients at this moment."""
 
     def start(self) -> None:
-        """The process runs; it need not serve yet."""
+        """Starts the process, which need not serve yet."""
         assert self.process is None, f"{self.address} runs already"
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
@@ -60,7 +60,7 @@ class Server(ABC):
             )
 
     def wait(self) -> None:
-        """It serves.
+        """Waits until it serves.
 
         :raises RuntimeError: it ended, or does not serve in time; the message ends with its log.
         """
@@ -73,14 +73,14 @@ class Server(ABC):
             time.sleep(0.05)
 
     def stop(self) -> None:
-        """Killed, also when paused. Its directory stays."""
+        """Kills the process, even if it is paused. Its directory stays."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
             self.process = None
 
     def pause(self) -> None:
-        """It hangs: it accepts what the system accepts for it, and answers nothing."""
+        """Stops the process with SIGSTOP. The kernel still accepts its connections, but it answers nothing."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
 

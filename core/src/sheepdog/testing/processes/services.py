@@ -1,7 +1,7 @@
 """Private ZooKeeper and etcd servers for tests, one or an ensemble, plain or with TLS.
 
 Each server has a directory and ports of its own, answers only on 127.0.0.1 and is gone with the ``ExitStack`` that it
-was put on. Its ports are held all that time (see ``hold_ports``), so that nobody else can be found there while it is
+was put on. Its ports are held all that time (see ``hold_ports``), so that no other server can listen there while it is
 stopped: a client that meets another server of the same kind would believe that its session is over. A server that is
 not installed skips the test with a reason; where CI is set it fails it, because there it must be installed.
 """
@@ -129,7 +129,7 @@ class ZookeeperServer(Server):
         return b"Mode:" in self._ask(b"srvr")
 
     def remembers(self, port: int) -> bool:
-        """A session of the sheep with that port stands, be it alive or not."""
+        """Whether the server still has a session of the sheep with that port, even if that sheep is dead."""
         return f" port:{port}\n".encode() in self._ask(b"dump")
 
 
@@ -164,7 +164,7 @@ class EtcdServer(Server):
         context = None
         if self._tls is not None:
             context = ssl.create_default_context(cafile=str(self._tls.ca))
-            context.check_hostname = False  # it may be the test that its name is wrong
+            context.check_hostname = False  # the test may have given it a wrong name on purpose
             context.load_cert_chain(self._tls.cert, self._tls.key)
         url = f"{self._scheme}://{self.address}/health"
         with suppress(OSError), urllib.request.urlopen(url, timeout=1, context=context) as answer:

@@ -1,7 +1,7 @@
-"""One real ``sheep`` process: its place, its ports, its log, and the signals that hurt it.
+"""One real ``sheep`` process: its directory, its ports, its log, and the signals that stop it.
 
-Ports are reserved by holding a bound socket on each (``SO_REUSEADDR``, not listening): the sheep can listen there,
-nobody else is given the number, and a restarted sheep finds its port free.
+Ports are reserved by holding a bound socket on each (``SO_REUSEADDR``, not listening). The sheep can listen there, the
+kernel gives the number to no other process, and a restarted sheep finds its port free.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def reserve_port(port: int = 0, *, host: str = HOST) -> socket.socket:
     """A bound, silent socket: its port is ours until it is closed, and a sheep can listen on it meanwhile.
 
     :param host: the address on which the port is reserved; empty for all addresses.
-    :raises OSError: somebody else has the port.
+    :raises OSError: the port is in use.
     """
     holder = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -52,7 +52,7 @@ def hold_ports(count: int, stack: ExitStack, host: str = HOST) -> list[int]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody used a moment ago, all different; for who wants to meet nobody there."""
+    """Distinct ports that were unused a moment ago, for tests that need an address without a listener."""
     with ExitStack() as stack:
         return hold_ports(count, stack)
 
@@ -61,7 +61,7 @@ def free_ports(count: int) -> list[int]:
 def ports_in_a_row(count: int) -> Iterator[int]:
     """The first of so many ports, each of them reserved as by ``reserve_port``."""
     while True:
-        first = random.SystemRandom().randrange(10_000, 30_000)  # the system gives others to connections
+        first = random.SystemRandom().randrange(10_000, 30_000)  # below the range of ephemeral ports
         with ExitStack() as row:
             try:
                 for port in range(first, first + count):
@@ -93,8 +93,8 @@ class Sheep:
     ) -> None:
         """
         :param host: the address that it serves on.
-        :param command: what stands in front of its command line.
-        :param nvme: it serves NVMe, with these settings behind the address.
+        :param command: a prefix for its command line.
+        :param nvme: it serves NVMe, with these settings after the address.
         """
         self.index = index
         self.directory = directory
@@ -107,7 +107,7 @@ class Sheep:
         self.pid_path = directory.with_name(f"{directory.name}.pid")
         self.paused = False
         self.killed = False
-        """Ended without a word, and not started since."""
+        """It was killed with SIGKILL, and has not been started since."""
         self._port_holder = reserve_port(port)
         self._nbd_holder = reserve_port() if nbd else None
         self._nvme_holder = None if nvme is None else reserve_port()
@@ -150,7 +150,7 @@ class Sheep:
         return self.process is not None and self.process.poll() is None
 
     def start(self, driver: str, options: Sequence[str], *, sync: bool) -> None:
-        """The process exists; it need not serve yet. The log is appended to."""
+        """Starts the process, which need not serve yet. The log is appended to."""
         assert not self.running, f"sheep {self.index} runs already"
         arguments = ["-f", "-c", driver, "-b", self.host, "-y", self.host, "-p", str(self.port), "-z", str(self.zone)]
         arguments += ["-P", str(self.pid_path), "-l", "dst=stdout,level=debug"]
@@ -174,19 +174,19 @@ class Sheep:
             )
 
     def move(self) -> None:
-        """It has another port from its next start on; it must not run."""
+        """Gives the sheep another port for its next start. It must not be running."""
         assert not self.running, f"sheep {self.index} runs"
         former, self._port_holder = self._port_holder, reserve_port()
         former.close()
 
     def signal(self, number: int) -> None:
-        """The process got the signal, if it runs."""
+        """Sends the signal to the process, if it is running."""
         if self.running:
             assert self.process is not None
             self.process.send_signal(number)
 
     def end(self, number: int, *, timeout_s: float = START_S) -> int:
-        """The process is gone; returns its exit code (negative: the signal that ended it). Resumed first if paused.
+        """Ends the process with the signal, and resumes it if it is paused. Returns its exit code, or minus the signal.
 
         :raises ClusterFailure: it did not end in time; it was killed then, and the message has its stacks.
         """
@@ -199,7 +199,7 @@ class Sheep:
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            self.process.send_signal(signal.SIGABRT)  # it logs where its threads stand
+            self.process.send_signal(signal.SIGABRT)  # makes it log the stacks of its threads
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(ABORT_S)
             self.process.kill()
@@ -209,7 +209,7 @@ class Sheep:
             ) from None
 
     def release(self) -> None:
-        """No process and no port is left."""
+        """Kills the process, and releases its ports."""
         if self.running:
             self.end(signal.SIGKILL)
         for holder in (self._port_holder, self._nbd_holder, self._nvme_holder):

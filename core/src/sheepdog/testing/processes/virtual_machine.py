@@ -1,4 +1,4 @@
-"""A virtual machine of QEMU's: one disk, a console that is read all the time, and the monitor that moves it elsewhere.
+"""A QEMU virtual machine with one disk, a console that is read continuously, and a monitor for migrations.
 
 The processor is emulated, so neither KVM nor root is needed. What runs in it is the guest of ``boot_image``.
 """
@@ -54,7 +54,7 @@ class VirtualMachine:
         command += ["-nodefaults", "-nographic", "-no-reboot", "-serial", "stdio"]
         command += ["-drive", f"{drive},if=virtio,cache=none,discard=unmap"]
         command += ["-qmp", f"unix:{self._monitor_path},server=on,wait=off"]
-        # Whoever gets its state lets it run, though it stood still while its memory was copied: see migrate().
+        # The destination resumes the guest, although it was stopped while its memory was copied: see migrate().
         command += ["-global", "migration.store-global-state=off"]
         command += ["-incoming", self.incoming] if incoming else []
         self.process = subprocess.Popen(
@@ -83,7 +83,7 @@ class VirtualMachine:
         self.close()
 
     def close(self) -> None:
-        """The process is gone. Repeating it is harmless."""
+        """Kills the process. Repeating it is harmless."""
         self.process.kill()
         self.process.wait()
         self._reader.join()
@@ -95,7 +95,7 @@ class VirtualMachine:
     # ---- the console
 
     def console(self) -> str:
-        """What the guest said, without the middle of a long talk."""
+        """The console output, with the middle left out if it is long."""
         lines = list(self.lines)
         return "\n".join(lines if len(lines) <= 60 else [*lines[:20], "...", *lines[-40:]])
 
@@ -125,7 +125,7 @@ class VirtualMachine:
         return numbers[-1] if numbers else 0
 
     def wait_rounds(self, number: int) -> None:
-        """The guest has done so many rounds, all of them right.
+        """Waits until the guest has done that many rounds, all without an error.
 
         :raises MachineFailure: not in time, or it read something else than it wrote.
         """
@@ -133,9 +133,9 @@ class VirtualMachine:
         self.check()
 
     def check(self) -> None:
-        """The guest has found nothing wrong so far.
+        """Checks that the guest has reported no error so far.
 
-        :raises MachineFailure: it has.
+        :raises MachineFailure: it has reported one.
         """
         wrong = [
             line
@@ -191,14 +191,14 @@ class VirtualMachine:
         return message
 
     def save(self, path: Path) -> None:
-        """The guest's state is in the file and this process is gone; ``incoming=f"exec:cat {path}"`` lets it go on."""
+        """Saves the guest's state to the file and ends this process; ``incoming=f"exec:cat {path}"`` resumes it."""
         self.migrate(f"exec:cat >{path}")
 
     def migrate(self, uri: str, *, timeout_s: float = PROGRESS_S) -> None:
-        """The guest runs where ``uri`` leads, another machine's ``incoming``, and this process is gone.
+        """Migrates the guest to ``uri``, which is another machine's ``incoming``, and ends this process.
 
-        It stands still meanwhile: an emulated processor (QEMU 7.2) loses pages of memory that it writes while they are
-        copied, with any disk, and a program of the guest then ends with a segmentation fault.
+        The guest is stopped meanwhile: an emulated processor (QEMU 7.2) loses pages of memory that it writes while they
+        are copied, with any disk, and a program of the guest then ends with a segmentation fault.
 
         :raises MachineFailure: it did not get there in time, or cannot.
         """

@@ -89,7 +89,7 @@ class SimulatedClient:
         self.host = name
         self.random = simulation.fork_random()
         self.gateway: int | None = None  # the number of the sheep to talk to; None for any
-        self.gather_s = 0.0  # a request waits so long for others, which leave in one piece with it
+        self.gather_s = 0.0  # a request waits this long for others, and they are sent together
         self._transport = simulation.network.transport(name)
         self._connection: _Connection | None = None
         self._connecting = trio.Lock()
@@ -165,7 +165,7 @@ class SimulatedClient:
             return self._connection
 
     def move(self, *, abruptly: bool = False) -> None:
-        """The next request goes to a sheep chosen anew, as after a migration. No effect with requests in flight.
+        """Sends the next request to a newly chosen sheep, as after a migration. No effect with requests in flight.
 
         :param abruptly: the connection breaks, and what is in flight is sent again through another sheep.
         """
@@ -184,17 +184,17 @@ class SimulatedClient:
         """The vid of a new volume."""
         variant = VdiRequest(size, copies=copies).pack()
         response = await self.request(Request(Op.NEW_VDI, variant=variant, body=pack_names(name.encode())))
-        # A create that was sent twice finds its own work.
+        # A create that was sent twice finds the volume of its first attempt.
         assert response.result in (Result.SUCCESS, Result.VDI_EXIST), Result(response.result).name
         return await self.find_volume(name)
 
     async def snapshot(self, name: str, vid: int, size: int) -> int:
-        """The volume, now ``vid``, goes on under the vid that is returned; what it was remains as a snapshot."""
+        """Takes a snapshot of the volume ``vid``, and returns the volume's new vid."""
         variant = VdiRequest(size, vid, snapid=1).pack()
         while True:
             with trio.move_on_after(ANSWER_S):
                 await self.attempt(Request(Op.NEW_VDI, variant=variant, body=pack_names(name.encode())))
-            # Whatever the answer was, or if there was none: what counts is whether the volume has moved on.
+            # Whatever the answer was, or if there was none, the snapshot exists if the volume has a new vid.
             for _ in range(5):
                 working = await self.find_volume(name)
                 if working != vid:

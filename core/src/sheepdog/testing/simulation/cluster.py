@@ -11,9 +11,10 @@ replaced by an executor that does the work after a random virtual delay. A failu
         ...
         await simulation.kill(1)
         await simulation.restart(1)
-        await simulation.settled()
 
     simulate(7, scenario)
+
+``await simulation.settled()`` waits until recovery and all resyncs have finished.
 
 Everything random comes from the seed. Hashes of texts and bytes differ from process to process unless PYTHONHASHSEED is
 set, so code under simulation must not iterate sets of them where the order shows.
@@ -71,7 +72,7 @@ START_TIME = 1_600_000_000.0  # of the simulated world, seconds since 1970
 PORT = 7000
 DISK = "/simulated/obj"
 NODE_SPACE = 64 * 1024 * MiB
-SETTLE_S = 300.0  # virtual; then the cluster is taken for stuck
+SETTLE_S = 300.0  # virtual; after that the cluster counts as stuck
 IDLE_S = 60.0  # virtual; longer than a sheep waits for another one's answer
 RECOVERY_DELAY_S = 1.5  # of the setup init: short, so that runs see both the grace period and the rebuild after it
 GARBAGE_BYTES_MAX = 256 * MiB  # of simulations that have ended
@@ -109,11 +110,11 @@ def simulate(seed: int, scenario: Callable[[Simulation], Awaitable[T]], **option
         _tidy_up()
 
 
-_tidied = [0]  # resident bytes after the last time
+_tidied = [0]  # resident bytes after the last collection
 
 
 def _tidy_up() -> None:
-    """A world is a circle of few, large objects: the collector, which counts objects, would leave gigabytes of them."""
+    """Collects ended simulations. Each is a cycle of few large objects, and the collector only counts objects."""
     if _resident_bytes() - _tidied[0] > GARBAGE_BYTES_MAX:
         gc.collect()
         _tidied[0] = _resident_bytes()
@@ -124,7 +125,7 @@ def _resident_bytes() -> int:
         with open("/proc/self/statm", "rb") as file:
             return int(file.read().split()[1]) * PAGE_BYTES
     except OSError:
-        return 0  # no Linux: the collector's own pace
+        return 0  # not Linux: leave it to the collector
 
 
 def _first_line(error: BaseException) -> str:
@@ -255,7 +256,7 @@ class SimulatedNotes(Notes):
         self._safe_removed = dict(self.removed)
 
     def ended(self, *, power: bool) -> None:
-        """The process that made the notes is gone; with ``power``, so is what was not flushed."""
+        """Drops the unsaved state, as the end of the process does; with ``power``, also what was not flushed."""
         self.progress = replace(self._saved)
         if power:
             self._halves = [dict(half) for half in self._safe]
@@ -308,7 +309,7 @@ class SimulatedSheep:
         return LocalStore(self.open_store())
 
     async def start(self) -> None:
-        """A sheep runs here and listens."""
+        """Starts a sheep on this machine, and waits until it listens."""
         assert self.sheep is None, f"node {self.number} runs already"
         simulation = self.simulation
         rng = simulation.fork_random()
@@ -365,7 +366,7 @@ class SimulatedSheep:
             ended.set()
 
     async def plug(self, path: str, weight_bytes: int) -> None:
-        """Another disk, which counts as one of that size."""
+        """Adds a disk with the weight of one of that size."""
         assert self.sheep is not None
         self.simulation.trace(f"plug {self.number} {path}")
         self.paths.append(path)
@@ -373,14 +374,14 @@ class SimulatedSheep:
         await self.sheep.backend.plug(path)
 
     async def unplug(self, path: str) -> None:
-        """One of several disks goes."""
+        """Removes one of several disks."""
         assert self.sheep is not None
         self.simulation.trace(f"unplug {self.number} {path}")
         self.paths.remove(path)
         await self.sheep.backend.unplug(path)
 
     async def kill(self, *, power: bool = False) -> None:
-        """The sheep is gone in the middle of whatever it did. With ``power``, so is what its disk had not flushed."""
+        """Kills the sheep at any point of its work. With ``power``, its disk also loses what was not flushed."""
         assert self.sheep is not None and self._scope is not None and self._executor is not None
         simulation = self.simulation
         simulation.trace(f"kill {self.number}{' (power)' if power else ''}")
@@ -469,7 +470,7 @@ class Simulation:
                 await self.network.aclose()
 
     def fork_random(self) -> random.Random:
-        """A source of its own for one part, so that the parts do not disturb each other."""
+        """A separate random generator for one part, so that the parts do not disturb each other."""
         return random.Random(self.random.getrandbits(64))
 
     def trace(self, event: str) -> None:
@@ -478,14 +479,14 @@ class Simulation:
         logger.debug("%.6f %s", trio.current_time(), event)
 
     def check(self) -> None:
-        """Nothing failed in the background."""
+        """Raises the first failure that has occurred in the background."""
         if self.network.failures:
             raise self.network.failures[0]
 
     # ---- nodes
 
     async def start(self, count: int, *, gateways: bool = False) -> None:
-        """``count`` more sheep run and are members; as ``gateways`` they store nothing.
+        """Starts ``count`` more sheep and waits until they are members. As ``gateways`` they store nothing.
 
         With the setup ``init`` only the first sheep runs until ``format``.
         """
@@ -517,14 +518,14 @@ class Simulation:
         await self.nodes[number].start()
 
     def isolate(self, number: int) -> None:
-        """The node reaches nobody, the cluster service included, until ``heal``."""
+        """Cuts the node off from all hosts and from the cluster service, until ``heal``."""
         self.trace(f"isolate {number}")
         hosts = [node.host for node in self.nodes if node.number != number]
         self.network.isolate(self.nodes[number].host, hosts + [client.host for client in self.clients])
         self.cluster.partition(self.nodes[number].node.id)
 
     def heal(self) -> None:
-        """Everybody reaches everybody."""
+        """Ends all partitions."""
         self.trace("heal")
         self.network.heal()
         self.cluster.heal()
@@ -532,7 +533,7 @@ class Simulation:
     # ---- waiting
 
     async def until(self, condition: Callable[[], object], what: str, limit_s: float = SETTLE_S) -> None:
-        """``condition()`` is true.
+        """Waits until ``condition()`` is true.
 
         :raises AssertionError: not within ``limit_s`` virtual seconds.
         """
@@ -544,7 +545,7 @@ class Simulation:
             await trio.sleep(0.05)
 
     def is_settled(self) -> bool:
-        """All running sheep are in one epoch, have recovered and know of no object that may differ."""
+        """Whether all running sheep are in one epoch, have recovered, and have no object that needs a resync."""
         running = self.running()
         sheep = [node.sheep for node in running if node.sheep is not None]
         if not sheep or len({one.state.epoch for one in sheep}) != 1:
@@ -559,13 +560,13 @@ class Simulation:
         )
 
     async def settled(self) -> None:
-        """``is_settled`` holds, and did for a while."""
+        """Waits until ``is_settled`` holds, and holds again a second later."""
         await self.until(self.is_settled, "the cluster to recover")
         await trio.sleep(1)
         await self.until(self.is_settled, "the cluster to recover")
 
     def leftovers(self) -> list[str]:
-        """What a sheep still remembers of requests though none is under way."""
+        """The request state that each sheep still holds. It should be empty when no request is in flight."""
         found = []
         for node in self.nodes:
             if node.sheep is None:
@@ -586,9 +587,9 @@ class Simulation:
         return found
 
     async def idle(self) -> None:
-        """No request is under way, and no sheep keeps anything of those that were.
+        """Waits until no request is in flight, and no sheep holds state of earlier ones.
 
-        :raises AssertionError: some does.
+        :raises AssertionError: a sheep still does after ``IDLE_S``.
         """
         deadline = trio.current_time() + IDLE_S
         while found := self.leftovers():
@@ -622,9 +623,9 @@ class Simulation:
     async def format(
         self, copies: int = 3, flags: int = ClusterFlag.AUTO_VNODES, shift: int = 22, policy: int = 0
     ) -> None:
-        """The cluster is formatted and serves.
+        """Formats the cluster, and waits until it serves.
 
-        :param policy: of objects in strips, of which there are ``copies`` then; 0 for whole copies.
+        :param policy: of an erasure code, in which case ``copies`` is the number of shards; 0 for replicas.
         """
         ctime = int(START_TIME) << 32
         flags |= ClusterFlag.THIN if self.thin else 0
@@ -639,7 +640,7 @@ class Simulation:
     # ---- what is on the disks
 
     def copies_of(self, oid: int, copies: int) -> dict[int, bytes | None]:
-        """The live copy of each holder of ``oid`` by node number, as its disk has it; ``None`` where it is missing."""
+        """The live replica of ``oid`` on the disk of each replica node, by node number; ``None`` if it is missing."""
         running = self.running()
         assert running and running[0].sheep is not None
         found: dict[int, bytes | None] = {}
@@ -651,7 +652,7 @@ class Simulation:
         return found
 
     def check_copies(self, oid: int, copies: int) -> bytes:
-        """The one content that all holders of ``oid`` have.
+        """Checks that all replica nodes of ``oid`` have the same content, and returns it.
 
         :raises AssertionError: one lacks it, or they differ.
         """

@@ -6,12 +6,12 @@ from sheepdog.contracts.transport import Accept, Address, Channel, Listener, Tra
 
 
 class TwoNetworks(Transport):
-    """What a machine with two interfaces uses: the second for whatever has an address there."""
+    """The transport of a machine with two interfaces. It uses the second for addresses on the second network."""
 
     def __init__(self, main: Transport, second: Transport, second_host: str) -> None:
         self._main = main
         self._second = second
-        self._prefix = second_host[: second_host.index(".", 3) + 1]  # of two numbers
+        self._prefix = second_host[: second_host.index(".", 3) + 1]  # the first two octets
 
     def _of(self, address: Address) -> Transport:
         return self._second if address.startswith(self._prefix) else self._main

@@ -8,7 +8,7 @@ from sheepdog.testing.fakes.store import MemoryStore
 
 
 class SimulatedStore(MemoryStore, BlockSharing):
-    """A memory store that passes for one that shares blocks, so that the clones of a thin cluster get overlays."""
+    """A memory store that claims to share blocks, so that the clones of a thin cluster get overlays."""
 
     def can_share(self, key: ShardKey, source: ShardKey) -> bool:
         return False

@@ -33,16 +33,15 @@ class _Block(NamedTuple):
 class Workload:
     """A volume of ``objects`` objects with ``blocks`` registers in them, and the guests that use it.
 
-    Blocks of one object belong to different guests. Whoever first writes to an object creates it, a copy of the
-    snapshot's if there is one, and then writes its map entry, as block drivers do.
+    Blocks of one object belong to different guests. The first guest that writes to an object creates it, as a copy of
+    the snapshot's if there is one, and then writes its map entry, as block drivers do.
 
-    :param rate: requests per virtual second of each of a guest's ``lanes``.
+    :param rate: requests per virtual second of each of a guest's concurrent request streams, of which it has ``lanes``.
     :param abrupt: guests that change to another sheep do so with requests in flight.
     :param snapshots: snapshots of the volume that are made while the guests work.
-    :param discards: objects that are given up while the guests work, and then written again.
-    :param shared: the part of a guest's writes that goes to blocks of all.
+    :param discards: objects that are discarded while the guests work, and then written again.
+    :param shared: the fraction of a guest's writes that may go to any guest's blocks.
     :param gather_s: requests that a guest makes within this time are sent together.
-    :param lanes: requests of one guest at a time.
     :param sectors: the lengths that blocks may have.
     """
 
@@ -107,12 +106,12 @@ class Workload:
         return blocks
 
     async def prepare(self, copies: int) -> None:
-        """The volume exists."""
+        """Creates the volume."""
         self.copies = copies
         self.vid = await self._admin.create_volume(NAME, self.objects << self.shift)
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """The guests work in ``nursery`` until ``finish``."""
+        """Starts the guests in ``nursery``. They work until ``finish``."""
         guests = len(self._clients)
         for number, client in enumerate(self._clients):
             own = self._blocks[number::guests]
@@ -126,7 +125,7 @@ class Workload:
         """Each guest ends after its current request."""
         self.done = True
 
-    # ---- who does something
+    # ---- the actors
 
     async def _guest(self, client: SimulatedClient, own: list[_Block]) -> None:
         rng = self.simulation.fork_random()
@@ -162,7 +161,7 @@ class Workload:
                 self._discards_left -= 1
                 await self._discard(rng.randrange(self.objects))
 
-    # ---- what they do
+    # ---- their operations
 
     async def _write(self, client: SimulatedClient, block: _Block) -> None:
         change = self._verifier.write(block.number, block.length)
@@ -196,7 +195,7 @@ class Workload:
         await client.write(inode_oid(self.vid), MAP_OFFSET + 4 * index, owner.to_bytes(4, "little"))
 
     async def _discard(self, index: int) -> None:
-        """The object is given up; its blocks are zeros."""
+        """Discards the object, so that its blocks read as zeros."""
         async with self._locks[index]:
             while self._writing[index]:
                 await trio.sleep(0.01)
@@ -211,7 +210,7 @@ class Workload:
             del self.owners[index]
 
     async def _snapshot(self) -> None:
-        """Writes to objects go on meanwhile, but none is created or given up."""
+        """Takes a snapshot. Writes to existing objects continue meanwhile, but none is created or discarded."""
         async with AsyncExitStack() as stack:
             for lock in self._locks:
                 await stack.enter_async_context(lock)
@@ -229,9 +228,9 @@ class Workload:
         request = Request(Op.READ_OBJ, oid=data_oid(owner, index), offset=block.offset, data_length=block.length)
         response = await client.request(request)
         if self.owners.get(index) != owner:
-            return  # somebody has made a copy or given it up: the guests would not have looked there
+            return  # the object was copied or discarded meanwhile, so a guest would not have read it
         assert response.result in (Result.SUCCESS, Result.NO_OBJ), f"{request!r}: {Result(response.result).name}"
-        content = bytes(block.length if response.result == Result.NO_OBJ else response.body)  # just given up: zeros
+        content = bytes(block.length if response.result == Result.NO_OBJ else response.body)  # just discarded: zeros
         self._check(block, content, began, self._now(), client.host)
 
     # ---- checks
@@ -244,7 +243,7 @@ class Workload:
             raise AssertionError(f"{block}, read by {reader} at {trio.current_time():.6f}: {error}") from None
 
     def check_disks(self) -> None:
-        """All copies of everything are equal and hold what was acknowledged last. Only when the cluster is settled.
+        """Checks that all replicas are equal and hold the last acknowledged writes. Call it after ``settled``.
 
         :raises AssertionError: they do not.
         """
@@ -261,7 +260,7 @@ class Workload:
         return self.simulation.check_copies(oid, self.copies)
 
     async def check_reads(self) -> None:
-        """Every block reads as it was acknowledged last, through whatever sheep."""
+        """Checks that every block reads as it was last acknowledged, through the sheep of each guest."""
         for client in self._clients:
             for block in self._blocks:
                 await self._read(client, block)

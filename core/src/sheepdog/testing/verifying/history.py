@@ -102,7 +102,7 @@ class History:
 
 def _objection(write: Written, writes: list[Written], began: int) -> str | None:
     """The rule by which another write has replaced this one for a read that begins at ``began``, if there is one."""
-    for other in reversed(writes):  # an old write meets a successor at once
+    for other in reversed(writes):  # for an old write, the newest one ends the search at once
         if other.end >= began or other.advisory or other is write:
             continue
         acknowledged = other.failed == NEVER
