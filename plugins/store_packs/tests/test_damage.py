@@ -116,7 +116,7 @@ def test_a_damaged_pack_costs_only_its_shards(disk, damage, lost, running):
 
 
 def test_a_read_finds_a_pack_that_was_cut(disk):
-    """Nobody has checked the files since. A write behind the cut must not turn the gap into zeros."""
+    """A read finds a truncation that no check has seen yet. A write beyond it must not turn the gap into zeros."""
     store = filled(disk)
     os.truncate(packs(disk)[1], 2 * BLOCK)
 

@@ -33,7 +33,7 @@ def no_space(*_):
 
 
 def test_a_pass_keeps_the_blocks_of_a_running_commit(tmp_path, monkeypatch):
-    """A merge is being committed when a write moves one of its blocks, and the pass of an earlier removal goes on."""
+    """A merge is being committed when a write moves one of its blocks, and an earlier removal's pass continues."""
     disk, last, commit, passes = tmp_path / "disk", LAYERS_MIN + 1, Index.commit, []
     offset = 2 * (last - 1) * BLOCK
 

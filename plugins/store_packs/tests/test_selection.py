@@ -112,7 +112,7 @@ def test_without_the_plugin(tmp_path, uninstall):
 
 @pytest.mark.anyio
 async def test_conversion_and_formats(backend, tmp_path):
-    """The packs take over from the running store with its checksums, and each format selects the engine anew."""
+    """The packs take over from the running store with its checksums, and each format selects the engine again."""
     await backend.convert()
     assert backend.store.commits is None and not backend.state.store_shares
 

@@ -28,7 +28,7 @@ SHEEPDOG_API = (1, 3)
 
 
 class _Flat(Layout):
-    """Object files that a node finds on its disks without a former store are those of ``plain``."""
+    """The layout of ``plain``, which applies to the object files on the disks if no former store is given."""
 
     def directory(self, oid: int) -> str:
         return ""

@@ -10,7 +10,7 @@ logger = logging.getLogger(__name__)
 
 
 class Alarm:
-    """Any thread that meets damage on a disk raises its alarm. The repair of that disk clears it."""
+    """The alarm of one disk. Any thread that finds damage raises it, and the repair of that disk clears it."""
 
     def __init__(self) -> None:
         self.reason = ""

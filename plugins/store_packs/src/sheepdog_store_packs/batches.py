@@ -25,7 +25,7 @@ from sheepdog_store_packs.writeback import write_gradually
 
 
 class PackedBatches(PackedChecksums, ShardBatches):
-    """These methods of the store, which sets the attribute."""
+    """The batch methods of ``PackedStore``, which sets the attribute."""
 
     _checksums: BlockChecksums | None
 
@@ -75,7 +75,7 @@ class PackedBatches(PackedChecksums, ShardBatches):
                     disk.sums.drop(list(new))
 
     def _build(self, disk: PackDisk, serials: list[int], new: dict[int, NewShard]) -> None:
-        """Takes these out of ``new``. They belong to one volume and have one shard index."""
+        """Builds these shards and removes them from ``new``. They belong to one volume and have one shard index."""
         oid, index = new[serials[0]].key
         distances = self._disks.lineage.relatives(vid_of(oid)) if is_data(oid) else {}
         found = candidates(disk, (new[serial].key.oid for serial in serials), index, distances) if distances else {}

@@ -1,4 +1,4 @@
-"""New shards: from bytes, or as the successor of another shard. The caller holds the family's lock.
+"""Creates shards, from data or by sharing the blocks of another shard. The caller holds the family's lock.
 
 A whole shard that arrives from another node or disk is compared with the shards of related volumes, and shares the
 blocks that are equal. That is how sharing survives recovery: it depends on no record of the sender, and on no order.
@@ -36,7 +36,7 @@ Relatives: TypeAlias = Sequence[Relative]
 def share(
     disk: PackDisk, name: Name, source_name: Name, source: Layout, former: Layout | None, *, reserved: bool = False
 ) -> None:
-    """``name`` has the content of the source, in the same blocks. That replaces its ``former`` layout."""
+    """Gives ``name`` the source's content in the same blocks, in place of its ``former`` layout."""
     with disk.lock:
         _freeze(disk, source_name, source, source.private)
         source.shared = source.used
@@ -46,7 +46,7 @@ def share(
 
 
 def _freeze(disk: PackDisk, name: Name, layout: Layout, layers: frozenset[int]) -> None:
-    """Another shard is about to refer to these private layers."""
+    """Marks these private layers as shared, because another shard is about to refer to them."""
     layout.private -= layers
     layout.reserved = False
     disk.put(name, layout, (layout.slots[layer] for layer in layers))
@@ -61,13 +61,13 @@ def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | 
 
 
 def take_back(disk: PackDisk, name: Name, former: Layout | None = None) -> bool:
-    """After an error, the name has its ``former`` layout again, or none. False if the new one is committed after all.
+    """Restores the name's ``former`` layout, or none, after an error. False if the new one is committed.
 
     Recovery would otherwise count a shard that is not durable.
 
     :param former: only if the family's lock has been held since, because a pass may have freed it otherwise.
     """
-    with disk.without_commits():  # that of another thread may succeed
+    with disk.without_commits():  # another thread's commit could succeed meanwhile
         if (layout := disk.pending().get(name)) is not None:
             replace(disk, name, former, layout)
             disk.sums.drop([layout.serial])
@@ -85,7 +85,7 @@ def build(
     former: Layout | None = None,
     serial: int = 0,
 ) -> None:
-    """``name`` is a shard with these pieces and zeros between them. That replaces its ``former`` layout.
+    """Creates ``name`` from these pieces with zeros between them, in place of its ``former`` layout.
 
     :param pieces: offsets and data. No two of them touch the same block.
     :param reserve: allocate the space of all blocks, and share none.
@@ -108,7 +108,7 @@ def build(
 
 
 def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview, former: Layout | None) -> None:
-    """As ``build`` with one piece and no relatives. Unless a block is all zeros, it takes a shorter way."""
+    """The fast path of ``build`` for one piece and no relatives. It falls back if a block is all zeros."""
     first, end = offset >> 12, block_count(offset + len(data))
     for at in range((first << 12) - offset, max(len(data), 1), BLOCK_BYTES):
         if _ZERO_BLOCK.startswith(data[max(at, 0) : at + BLOCK_BYTES]):
@@ -184,7 +184,7 @@ class _Builder:
     def _share_equal(
         self, other: Relative, first: int, blocks: Sequence[memoryview], sums: array[int], wanted: bytearray
     ) -> None:
-        """Takes the wanted blocks that the relative has, and clears their marks."""
+        """Shares those of the wanted blocks that the relative has, and clears their marks in ``wanted``."""
         relative = other.layout
         theirs = relative.layers[first : first + len(blocks)]
         common = bytes(map(mul, wanted, theirs))
@@ -202,7 +202,7 @@ class _Builder:
                         wanted[block] = 0
 
     def _shared_layer(self, slot: int) -> int:
-        """``HOLE`` if only the private layer still fits."""
+        """The layer for a shared slot; ``HOLE`` if there is room only for the private layer."""
         if slot not in self._layer_of and len(self._layer_of) < LAYERS_MAX - 1:
             self._layer_of[slot] = self.layout.add_layer(slot)
         return self._layer_of.get(slot, HOLE)

@@ -44,7 +44,7 @@ from sheepdog_store_packs.sums import SumRecords
 
 CACHE_BYTES = 32 << 20
 """For the layouts of one disk. That covers about 75 GiB of objects in use."""
-PENDING_MANY = 1024  # changed layouts; so many are committed in the background
+PENDING_MANY = 1024  # with this many changed layouts, a commit starts in the background
 PENDING_MAX = 4096  # with more, every change waits for a commit
 LOCKS = 256
 HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
@@ -65,13 +65,13 @@ def had_packs(disk: Disk) -> bool:
 
 
 def forget_packs(path: str) -> None:
-    """The disk was emptied on purpose."""
+    """Removes the attribute ``HAD_PACKS`` from a disk that was emptied on purpose."""
     with suppress(OSError):
         os.removexattr(path, HAD_PACKS)
 
 
 def _check_access(directory: str) -> None:
-    """:raises ConfigError: the node would take a file for damaged, although the host only denies access to it."""
+    """:raises ConfigError: access to a file is denied, which the node would otherwise mistake for damage."""
     check_access([directory], os.O_RDONLY)
     with suppress(OSError):
         names = [name for name in sorted(os.listdir(directory)) if IN_USE.fullmatch(name)]
@@ -79,7 +79,7 @@ def _check_access(directory: str) -> None:
 
 
 class PackDisk:
-    """Thread-safe under the rule in the module's docstring."""
+    """The packs and the index of one disk. Thread-safe under the rule in the module's docstring."""
 
     def __init__(self, disk: Disk, *, durable: bool, direct: bool) -> None:
         """Opens or creates the packs of the disk. Damage leaves the alarm raised.
@@ -107,7 +107,7 @@ class PackDisk:
         self._absent: set[Name] = set()  # versions that ``preload`` has not found, and that were not put since
         self._family_locks = tuple(threading.Lock() for _ in range(LOCKS))
         self.lock = threading.RLock()
-        """Held for moments, while a layout changes in memory."""
+        """Held briefly, while a layout changes in memory."""
         # A value is wrapped in a new tuple by each change, so that a commit can tell whether it has the last one.
         self._shards: dict[Name, tuple[Layout | None]] = {}
         self._slots: dict[int, tuple[Slot | None]] = {}
@@ -173,11 +173,11 @@ class PackDisk:
         self._oids = OidFilter(0) if self.index.is_empty() else None
 
     def lock_of(self, number: int) -> threading.Lock:
-        """:param number: from ``lock_number``."""
+        """The lock of a family, by its ``lock_number``."""
         return self._family_locks[number % LOCKS]
 
     def close(self) -> None:
-        """Drops what is not committed."""
+        """Closes the disk, and drops the changes that are not committed."""
         with self._committing:
             self.files.close()
             self.index.close()
@@ -193,8 +193,8 @@ class PackDisk:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """Inside, no layout is cached, in use or being committed. The alarm must be raised."""
-        for _ in range(2):  # a change that was under way may have cached its layout again
+        """While this is entered, no layout is cached, in use or being committed. The alarm must be raised."""
+        for _ in range(2):  # a change in flight may have cached its layout again
             with self.lock:
                 self.cache.clear()
                 self._absent.clear()
@@ -207,7 +207,7 @@ class PackDisk:
             yield
 
     def rewrite_index(self) -> None:
-        """The index is a new database with the rows that can be trusted. The disk is ``stopped``."""
+        """Replaces the index with a new database that has the trusted rows. The disk must be ``stopped``."""
         self.disk.check()
         with self.index.inspected() as found:
             state = None if found is None else found.state()
@@ -237,7 +237,7 @@ class PackDisk:
     # ---- lookups
 
     def find(self, name: Name) -> Layout | None:
-        """With the family's lock."""
+        """The layout of that version, if the disk has it. The caller holds the family's lock."""
         self.alarm.check()
         layout = self.cache.get(name)
         if layout is None and name not in self.lost:
@@ -252,7 +252,7 @@ class PackDisk:
         return layout
 
     def preload(self, names: Sequence[Name]) -> None:
-        """The next ``find`` of these versions probably needs no query. Takes no family's lock."""
+        """Caches these versions, so that their next ``find`` probably needs no query. Takes no family's lock."""
         with self.lock:
             self.alarm.check()
             index, commits = self.index, self._commits
@@ -281,7 +281,7 @@ class PackDisk:
         return found | self.index.identify(unknown)
 
     def serial_of(self, name: Name) -> int | None:
-        """Of the version, if the disk has it. The caller may hold any family's lock."""
+        """The serial of the version, if the disk has it. The caller may hold any family's lock."""
         self.alarm.check()
         layout, lock = self.cache.get(name), self.lock_of(lock_number(name.oid))
         if layout is None:
@@ -342,7 +342,7 @@ class PackDisk:
             return {at: slot for at, (slot,) in self._slots.items() if slot is None or slot.family == family}
 
     def families_with_new_slots(self) -> set[int]:
-        """Those of which a slot is not committed as it is now."""
+        """The families that have a slot with an uncommitted change."""
         with self.lock:
             return {slot.family for (slot,) in self._slots.values() if slot is not None}
 
@@ -376,12 +376,12 @@ class PackDisk:
         return layer
 
     def check_room(self, name: Name, length: int) -> None:
-        """:raises StoreFull: the disk is too full for so many new bytes of a guest's data."""
+        """:raises StoreFull: the disk is too full for ``length`` new bytes of a guest's data."""
         if self.refuses_when_full and not name.oid & TYPE_BITS and not self.files.has_room(length):
             raise StoreFull(f"no space on {self.disk.path} for {length} bytes more")
 
     def put(self, name: Name, layout: Layout | None, flush: Iterable[int] = ()) -> None:
-        """The name has this layout, or none, which may have been changed in place.
+        """Gives the name this layout, which may have been changed in place, or removes it with ``None``.
 
         :param flush: slots whose data must be durable before the layout is.
         """
@@ -416,7 +416,7 @@ class PackDisk:
             self._changed += 1
 
     def set_due(self, family: int, lock: int | None) -> None:
-        """The family needs a reclaim pass under the lock with that number; with ``None`` it has had one."""
+        """Marks the family as due for a reclaim pass under the lock with that number. ``None`` clears the mark."""
         with self.lock:
             self._due[family] = (lock,)
             self._changed += 1
@@ -425,19 +425,19 @@ class PackDisk:
 
     @property
     def backlog(self) -> bool:
-        """A commit is due, whether or not anybody waits for one, or the disk waits for its repair."""
+        """Whether writers must wait: for a commit of too many pending changes, or for the disk's repair."""
         return len(self._shards) >= PENDING_MAX or bool(self.alarm.reason)
 
     @property
     def commit_wanted(self) -> bool:
-        """A commit should begin, before ``backlog`` makes the writers wait for one."""
+        """Whether a commit should begin, before ``backlog`` makes the writers wait for one."""
         return len(self._shards) >= PENDING_MANY and not self.alarm.reason
 
     def is_pending(self, name: Name) -> bool:
         return name in self._shards
 
     def sync(self, shards: Mapping[Name, Layout | None]) -> None:
-        """The data and the layouts of these shards are durable."""
+        """Makes the data and the layouts of these shards durable."""
         self.alarm.check()
         with self.lock:
             packs = {one.slots[layer] >> 32 for one in shards.values() if one is not None for layer in one.private}
@@ -451,7 +451,7 @@ class PackDisk:
             self.files.flush(packs)
 
     def seal(self) -> None:
-        """Everything written so far is durable, also with ``-n``, and the index knows the version of every pack."""
+        """Makes all writes so far durable, also with ``-n``, and records the version of every pack in the index."""
         with self.lock:
             changed = self.files.changed()
             self._packs |= changed
@@ -459,7 +459,7 @@ class PackDisk:
         self.commit(durable=True)
 
     def commit(self, *, durable: bool = False) -> None:
-        """All changes so far are committed. Callers that come during a commit share the next one.
+        """Commits all changes so far. Callers that arrive during a commit share the next one.
 
         :param durable: flush also if the disk is not durable.
         """
@@ -514,9 +514,9 @@ class PackDisk:
             files.stamp_commits(number)
 
     def _remove_if_empty(self, packs: set[int]) -> None:
-        """:param packs: that get no more slots."""
+        """Removes those of the packs that have no slot. None of them may get a new one."""
         empty = {pack for pack in packs & self.files.packs.keys() if not self.index.pack_in_use(pack)}
-        # One damaged page can hide slots. Freed ones leave no data, so the costly second look is rarely needed.
+        # One damaged page can hide slots. Freed ones leave no data, so the costly second check is rarely needed.
         self.index.confirm_empty({pack for pack in empty if not self.files.is_blank(pack)})
         for pack in sorted(empty):
             with self.lock:

@@ -32,14 +32,14 @@ class NoLineage:
 
 
 class Found(NamedTuple):
-    """A version of a shard."""
+    """A version of a shard, and the disk that has it."""
 
     disk: PackDisk
     layout: Layout
 
 
 class PackDisks:
-    """Thread-safe. The file store owns the disks, and this class follows it."""
+    """The packs of all disks. Thread-safe. The file store owns the disks, and this class follows it."""
 
     def __init__(self, files: FileStore, *, durable: bool, direct: bool, used_before: bool) -> None:
         """Opens the packs that exist. A disk with unusable packs is dropped from the file store.
@@ -73,7 +73,7 @@ class PackDisks:
         return disk
 
     def drop_doubles(self) -> None:
-        """A crash during a move leaves a shard on two disks, and so does a disk that returns. The newer one stays."""
+        """Keeps only the newest version of a shard that a crashed move or a returning disk has left on two disks."""
         if len(self.open) < 2:
             return
         doubles: set[Name] = set()
@@ -138,7 +138,7 @@ class PackDisks:
             return found or self._add(PackDisk(disk, durable=self._durable, direct=self._direct))
 
     def ready_home(self, oid: int) -> PackDisk | None:
-        """The disk for a new shard, if no other one has the object and a change there has to wait for nothing."""
+        """The disk for a new shard, if no other one has the object, and a change there needs no waiting."""
         if self._direct or not self._durable:
             return None
         home, found = self.home_disk(oid), None
@@ -156,7 +156,7 @@ class PackDisks:
         return all(disk.lacks(oid) for disk in self.open)
 
     def cached(self, name: tuple[int, int, int]) -> tuple[PackDisk, Layout] | None:
-        """Never waits. ``None`` proves nothing."""
+        """The disk and the layout, if that is cached. Never waits; ``None`` proves nothing."""
         for disk in self.open:
             layout = disk.cache.get(name)
             if layout is not None:
@@ -185,7 +185,7 @@ class PackDisks:
             return found
 
     def leaving(self, name: Name, target: PackDisk) -> Found | None:
-        """The version, if another disk has it. What shares its blocks there does not depend on the log any more."""
+        """The version, if another disk has it. Commits that disk, so that no replay needs the version as a source."""
         found = self.find(name) if len(self.open) > 1 else None
         if found is None or found.disk is target:
             return None
@@ -202,7 +202,7 @@ class PackDisks:
         self.reclaimer(disk).run([(layout.family, number)])
 
     def remove(self, name: Name, *, keep: PackDisk | None = None) -> bool:
-        """The version is durably gone from all disks but one, and its space is free. Returns whether there was any."""
+        """Durably removes the version from all disks but ``keep``, and frees its space. Returns whether it existed."""
         removed = False
         for disk in self.open:
             if disk is not keep and (family := self.drop(disk, name, before=keep)) is not None:
@@ -213,7 +213,7 @@ class PackDisks:
     def remove_many(self, names: Sequence[Name], *, only: PackDisk | None = None) -> None:
         """As ``remove``, with few commits. The space of many versions may be freed later (``reclaim``).
 
-        Nobody else may be replacing these versions.
+        No other thread may be replacing these versions.
         """
         for disk, first in product(self.open if only is None else (only,), range(0, len(names), REMOVED_AT_ONCE)):
             families, found = {}, disk.identify(names[first : first + REMOVED_AT_ONCE])

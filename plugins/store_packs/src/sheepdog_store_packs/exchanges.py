@@ -1,4 +1,4 @@
-"""Whole contents that take each other's place (``ObjectStore.stage``). They are versions with names of their own."""
+"""Replaces the whole content of a shard (``ObjectStore.stage``). The other content is a *spare* with its own name."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ RELEASED_MAX = 16  # contents whose space is freed together
 
 
 class Exchanges:
-    """Of one store. Its methods are those of the store contract."""
+    """The exchanges of one store. Its methods are those of the store contract."""
 
     def __init__(self, disks: PackDisks) -> None:
         self._disks = disks
-        self._staged: dict[Name, int] = {}  # -> the serial of the content that was live
+        self._staged: dict[Name, int] = {}  # the serial of the content that was live when it was staged
         self._kept: set[Name] = set()
         self._released: list[tuple[PackDisk, tuple[int, int]]] = []
         self._left = {name for disk in disks.open for name in disk.names(live=False) if name.epoch < LIVE}
-        """What an earlier process left, and the replay of its log has not claimed."""
+        """The spares that an earlier process has left, and the replay of its log has not claimed."""
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
         with self._disks.locked(Name(*key)) as found:
@@ -58,7 +58,7 @@ class Exchanges:
         raise StoreBusy(f"oid={staged.key.oid:016x} was replaced while its next content was staged")
 
     def _swap(self, key: ShardKey, serial: int, disk: PackDisk, live: Layout) -> bool:
-        """With the family's lock: the spare is live, and the live content is kept as a spare."""
+        """Makes the spare live, and keeps the live content as a spare. The caller holds the family's lock."""
         spare = disk.find(spare_name(key, serial))
         if spare is None:
             return False
@@ -71,7 +71,7 @@ class Exchanges:
         return True
 
     def put_back(self, key: ShardKey, old: int) -> bool:
-        """Always commits."""
+        """As ``ObjectStore.put_back``, and always commits."""
         with self._disks.locked(Name(*key)) as found:
             if found is None:
                 raise ObjectNotFound(f"no object oid={key.oid:016x}")

@@ -54,12 +54,12 @@ class Loss(NamedTuple):
 
 
 class PackFiles:
-    """Thread-safe. Methods raise the errors of the store contract, and ``StoreDamaged`` when they record a loss."""
+    """The packs of one disk. Thread-safe. Methods raise the contract's errors, and ``StoreDamaged`` for a loss."""
 
     def __init__(
         self, disk: Disk, directory: str, alarm: Alarm, state: State, packs: dict[int, Pack], *, direct: bool
     ) -> None:
-        """:param packs: as the index has them, which is current and has this state."""
+        """:param packs: as recorded in the index, which is current and has this ``state``."""
         self._disk = disk
         self._directory = directory
         self._alarm = alarm
@@ -79,10 +79,10 @@ class PackFiles:
         self.punching: list[int] = []
         """The packs in which a hole is being punched. Writes to them would wait."""
         self.packs = packs
-        """Those in use."""
+        """The packs in use."""
         self.losses: dict[int, list[Loss]] = {}
         self.commits = state.commits
-        """How many the index has durably had."""
+        """The number of durable commits of the index."""
         with self._errors("opening the packs"):
             self.end = max([0, state.end - 1 >> 32, *pack_numbers(directory)]) + 1 << 32
             """The next slot begins here, or in the next pack."""
@@ -111,7 +111,7 @@ class PackFiles:
         return self._alarm.ring(reason)
 
     def _unusable(self, pack: int, error: OSError) -> StoreError:
-        """The pack cannot be opened."""
+        """The error for a pack that cannot be opened. Records a loss unless the cause is temporary or access."""
         if error.errno in BUSY or is_inaccessible(error):
             return self._disk.trouble(error, f"opening {self.path(pack)}")
         return self._lose(pack, "is missing" if error.errno == errno.ENOENT else f"cannot be used: {error.strerror}")
@@ -148,7 +148,7 @@ class PackFiles:
             raise self._lose(pack, "has lost its stamp" if stamp is None else "is an older copy")
 
     def forget_losses(self) -> None:
-        """No layout names a lost block any more, so a pack that is lost in part can be used as a whole again."""
+        """Makes the partly lost packs usable as a whole again. No layout may name a lost block any more."""
         for pack in [pack for pack in self.losses if not self.is_gone(pack)]:
             with self._errors("extending a pack"):
                 ticket = self._checked(pack)
@@ -193,7 +193,7 @@ class PackFiles:
         return {pack for pack in (*self._unstamped.copy(), *self._dirty.copy(), *never) if not self.is_gone(pack)}
 
     def stamp(self, pack: int, version: int) -> bool:
-        """The pack has this version once it is flushed. False if it is gone, or has no space for its first stamp."""
+        """Writes this version into the pack's stamp. False if the pack is gone, or has no space for a first stamp."""
         if pack not in self.packs or self.is_gone(pack):
             return False
         try:
@@ -204,12 +204,12 @@ class PackFiles:
         return True
 
     def stamped(self, pack: int, version: int) -> None:
-        """The index has recorded that version. No ``allocate`` may be running."""
+        """Notes that the index has recorded that version. No ``allocate`` may be running."""
         self.packs[pack] = self.packs[pack]._replace(version=version)
         self._unstamped.discard(pack)
 
     def stamp_commits(self, commits: int) -> None:
-        """The newest pack says that the index has durably had so many commits. Its next flush takes that along."""
+        """Writes the index's count of durable commits into the newest pack. Its next flush makes that durable."""
         self.commits = commits
         newest = self.end >> 32
         if newest not in self.packs or self.is_gone(newest):
@@ -233,7 +233,7 @@ class PackFiles:
     # ---- open files
 
     def ticket(self, pack: int) -> Ticket:
-        """The open pack. Nobody has checked its name."""
+        """The open pack, without a check that its name still leads to it."""
         ticket = self._open.get(pack)
         if ticket is None:
             if self._closed:
@@ -250,7 +250,7 @@ class PackFiles:
         return ticket
 
     def _checked(self, pack: int, end: int = 0) -> Ticket:
-        """The name still leads to the open pack, and that has at least ``end`` bytes."""
+        """The open pack, after a check that its name still leads to it, and that it has at least ``end`` bytes."""
         ticket = self.ticket(pack)
         try:
             status = os.stat(self.path(pack))
@@ -325,14 +325,14 @@ class PackFiles:
         return status.f_bavail * status.f_frsize >= length + room
 
     def reserve(self, address: int, length: int) -> None:
-        """The range has its space, where the file system can do that."""
+        """Allocates the space of the range, if the file system supports that."""
         with self._errors("reserving space"):
             ticket = self._checked(address >> 32, (address & OFFSET_MASK) + length)
             file_io.reserve_range(ticket.fd, address & OFFSET_MASK, length)
         self._dirty.setdefault(address >> 32, ticket)
 
     def punch(self, address: int, length: int) -> None:
-        """The range takes no space, where the file system can do that. Its content is undefined."""
+        """Frees the space of the range, if the file system supports that. Its content is undefined afterwards."""
         pack = address >> 32
         if self.is_gone(pack):
             return
@@ -363,7 +363,7 @@ class PackFiles:
         return False
 
     def retire(self, pack: int) -> None:
-        """The pack gets no more slots. No ``allocate`` may be running."""
+        """Allocates no more slots in the pack. No ``allocate`` may be running."""
         if self.end >> 32 == pack:
             self.end = pack + 1 << 32
 
@@ -445,7 +445,7 @@ class PackFiles:
     # ---- flushes
 
     def write_out(self, slots: Iterable[tuple[int, int]]) -> None:
-        """The disk has got the changed pages of these slots (address, length), which leaves less for ``flush``."""
+        """Writes the changed pages of these slots (address, length) to the disk, which leaves less for ``flush``."""
         ranges: dict[str, list[tuple[int, int]]] = {}
         for address, length in slots:
             if address >> 32 in self._dirty:  # then a descriptor is open that learns of any error
@@ -453,7 +453,7 @@ class PackFiles:
         file_io.write_out(ranges)
 
     def flush(self, packs: Iterable[int]) -> None:
-        """What was written to these packs so far survives a power loss, and so do their names."""
+        """Makes all writes to these packs so far durable, and also their names."""
         packs = sorted(packs)
         # The disk then writes all packs in parallel, and the file system commits their new blocks together.
         for ticket in map(self._dirty.get, packs[1:]):

@@ -1,4 +1,4 @@
-"""A shard that arrives in pieces. It is compared with its relatives when it is complete, so the pieces wait here."""
+"""Collects the pieces of an arriving shard, which is compared with its relatives only when it is complete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Pieces: TypeAlias = Callable[[], Iterator[tuple[int, memoryview]]]
 
 
 class IncomingShard(Incoming):
-    """See the contract."""
+    """Implements ``Incoming`` for the packs."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class IncomingShard(Incoming):
         return True
 
     def copy(self, source: ShardKey) -> None:
-        """The pieces are what another live shard holds besides zeros."""
+        """Takes the data of another live shard as the pieces, without its zeros."""
         for offset, data in held(self._store, source):
             self.write(data, offset_bytes=offset)
 

@@ -66,7 +66,7 @@ class Index:
     """
 
     def __init__(self, disk: Disk, directory: str, alarm: Alarm, *, durable: bool) -> None:
-        """Opens the database that ``salvage.prepare`` has left. What an earlier process committed is durable then.
+        """Opens the database that ``salvage.prepare`` has left, and makes an earlier process's commits durable.
 
         :param durable: commits survive a power loss, otherwise only the end of the process.
         """
@@ -79,7 +79,7 @@ class Index:
         self._closed = False
         with self._errors():
             self._writer, self._reader, self._inspector = self.reserve.use(lambda: self._open(durable))
-            # SQLite has mapped this file, so the process would die of SIGBUS if somebody truncated it.
+            # SQLite has mapped this file, so the process would die of SIGBUS if another program truncated it.
             remove_path(self._path + SHARED_MEMORY)
         self._signature = signature_of(self._path)
 
@@ -136,7 +136,7 @@ class Index:
             raise self.damaged("a number is none") from None
 
     def close(self) -> None:
-        """No commit may be running."""
+        """Closes the database. No commit may be running."""
         with self._reading, self._inspecting:
             self._closed = True
             for connection in (self._inspector, self._reader, self._writer):
@@ -145,7 +145,7 @@ class Index:
     # ---- damage
 
     def check_files(self) -> None:
-        """SQLite would go on with a file that was deleted, and mix its cached pages with those of an older copy."""
+        """Detects outside changes. SQLite would keep using a deleted file, or mix cached pages with an old copy."""
         if signature_of(self._path) != self._signature:
             raise self.damaged("something else has changed or removed its files")
 
@@ -164,7 +164,7 @@ class Index:
                     self._inspector.execute("ROLLBACK")
 
     def verify(self, *, rows: bool) -> None:
-        """As ``Inspection.fault``. Commits go on meanwhile."""
+        """Raises the alarm if ``Inspection.fault`` finds one. Commits continue meanwhile."""
         with self.inspected() as found:
             if not self._closed and (fault := "it cannot be read" if found is None else found.fault(rows=rows)):
                 raise self.damaged(fault)
@@ -209,7 +209,7 @@ class Index:
         return next((self._shard(record)[1] for record in self._query(sql, *columns(name))), None)
 
     def rows(self, names: Sequence[Name]) -> dict[Name, Row]:
-        """Of those that have one."""
+        """The rows of those versions that have one."""
         sql = f"SELECT {NAME}, {ROW}, checksum FROM {_NAMED}"
         parts = _in_parts(list(map(columns, names)), 4 * ROWS_AT_ONCE)
         return dict(self._shard(row) for marks, values in parts for row in self._query(sql.format(marks), *values))
@@ -292,7 +292,7 @@ class Index:
                 yield name_of(low, shard, high, LIVE), used, shared
 
     def serials(self) -> Iterator[int]:
-        """Of all versions, in order. A row that is renamed meanwhile moves to the end, so it is not missed."""
+        """The serials of all versions, sorted. A row that is renamed meanwhile moves to the end, and is not missed."""
         return heapq.merge(*(array("q", sorted(numbers[1::2])) for numbers in self._scan(("serial",))))
 
     def _scan(self, fields: Sequence[str], condition: str = "true") -> Iterator[list[int]]:
@@ -306,7 +306,7 @@ class Index:
             yield numbers
 
     def members(self, family: int) -> list[tuple[Name, Row]]:
-        """Certainly all of them, because a member that is overlooked would lose its blocks."""
+        """All versions in the family, checked by its digest, because an overlooked member would lose its blocks."""
         digest = "SELECT digest FROM families WHERE family = ?1"
         rows = self._query(  # one statement, so that no commit comes between
             f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE family = ?1 "
@@ -319,7 +319,7 @@ class Index:
         return found
 
     def slots(self, families: Collection[int]) -> dict[int, Slot]:
-        """By address."""
+        """The slots of these families, by address."""
         fields = " || ' ' || ".join(("slot", "family", "size", "reserved", "held", "checksum"))
         numbers = self._integers(f"SELECT group_concat({fields}, ' ') FROM slots {_among(families)}", *families)
         rows = list(zip(*[iter(numbers)] * 6, strict=False))
@@ -328,12 +328,12 @@ class Index:
         return {at: Slot(family, size, bool(reserved), held) for at, family, size, reserved, held, _ in rows}
 
     def families_with_members(self, among: Collection[int]) -> set[int]:
-        """By two tables, so that one damaged page cannot make a family look extinct."""
+        """Those that have members in either of two tables, so one damaged page cannot make a family look extinct."""
         found = (f"SELECT family FROM {table} {_among(among)}" for table in ("shards", "families"))
         return set(self._integers(f"SELECT group_concat(family, ' ') FROM ({' UNION '.join(found)})", *among, *among))
 
     def families_in(self, pack: int) -> set[int]:
-        """Those that have a slot there."""
+        """The families that have a slot in the pack."""
         sql = "SELECT group_concat(family, ' ') FROM slots WHERE slot >= ? AND slot < ?"
         return set(self._integers(sql, pack << 32, pack + 1 << 32))
 
@@ -341,7 +341,7 @@ class Index:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
 
     def confirm_empty(self, packs: set[int]) -> None:
-        """The second list of all slots has none in these packs either. Reads all of it."""
+        """Checks that the second list of slots has none in these packs either. Reads all of it."""
         sql = "SELECT group_concat(DISTINCT slot >> 32) FROM slots INDEXED BY slots_by_family"
         if packs and not packs.isdisjoint(self._integers(f"SELECT replace(({sql}), ',', ' ')")):
             raise self.damaged("a slot is missing")
@@ -355,17 +355,17 @@ class Index:
     # ---- changes
 
     def commit(self, changes: Changes) -> None:
-        """All or nothing. On a full disk it uses the reserve, because removals must still be possible."""
+        """Writes one transaction. On a full disk it uses the reserve, because removals must still be possible."""
         with self._changing():
             self.reserve.use(lambda: self._commit(changes))
 
     def flush(self) -> None:
-        """The commits so far survive a power loss, also if the index is not durable."""
+        """Makes the commits so far survive a power loss, even if the index is not durable."""
         with self._changing(), full_as_oserror():
             self._writer.execute("PRAGMA wal_checkpoint").fetchall()
 
     def thaw(self) -> None:
-        """No family is frozen."""
+        """Unfreezes all families."""
         with self._changing(), full_as_oserror():
             self._writer.execute("DELETE FROM frozen")
 
@@ -417,7 +417,7 @@ def _in_parts(rows: Sequence[tuple[T, ...]], count: int = ROWS_AT_ONCE) -> Itera
 
 
 def signature_of(database: str) -> list[tuple[int, int, int]]:
-    """Changes with each change of the database or its log."""
+    """A value that changes with each change of the database or its log."""
     found = []
     for path in (database, database + LOG):
         with suppress(OSError):
@@ -432,7 +432,7 @@ def _among(families: Collection[int]) -> str:
 
 @contextmanager
 def full_as_oserror() -> Iterator[None]:
-    """SQLite's report of a full disk becomes that of the operating system."""
+    """Turns SQLite's error for a full disk into ENOSPC."""
     try:
         yield
     except sqlite3.OperationalError as error:

@@ -50,7 +50,7 @@ class Untrusted(NamedTuple):
 
 
 class Inspection:
-    """Of one database. No method raises an error for damage, except the constructor.
+    """Inspects one database. No method raises an error for damage, except the constructor.
 
     :raises ERRORS: it is no database.
     """
@@ -130,7 +130,7 @@ class Inspection:
                 yield at, Slot(family, size, bool(reserved), held)
 
     def packs(self, directory: str) -> dict[int, Pack]:
-        """Format 1 has no such table, so the slots tell."""
+        """The records of the packs. Format 1 has no such table, so they are derived from the slots."""
         if self.checked:
             return {row[0]: Pack(*row[1:]) for row in self._numbers("packs", "pack, length, stamp_at, version")}
         lengths = {at >> 32: (at & 0xFFFFFFFF) + slot.size for at, slot in self.slots()}

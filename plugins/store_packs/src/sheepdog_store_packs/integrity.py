@@ -52,7 +52,7 @@ class PackIntegrity(Integrity):
         return any(disk.alarm.reason for disk in self._disks.open)
 
     def check(self) -> None:
-        """Raises the alarm of each disk with a file that is missing, too short or replaced. One ``stat`` for each."""
+        """Raises the alarm of each disk with a missing, short or replaced file. Costs one ``stat`` for each file."""
         for disk in self._disks.open:
             with disk.without_commits():
                 if not disk.alarm.reason:
@@ -90,7 +90,7 @@ class PackIntegrity(Integrity):
                 self._repaired.append(disk)
 
     def _repair(self, disk: PackDisk) -> bool:
-        """False if it has met further damage in the index."""
+        """Repairs a stopped disk. Returns False if it has met further damage in the index."""
         if disk.alarm.about_index:
             self._rewrites[disk] += 1
             if self._rewrites[disk] > REWRITES_MAX:

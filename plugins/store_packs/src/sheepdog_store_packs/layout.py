@@ -40,7 +40,7 @@ def lock_number(oid: int) -> int:
 
 
 def spare_name(key: ShardKey, serial: int) -> Name:
-    """Of a content that is staged, or that an exchange has replaced."""
+    """The name of a content that is staged, or that an exchange has replaced."""
     return Name(key.oid, key.index, LIVE - 1 - serial)
 
 
@@ -62,7 +62,7 @@ class Row(NamedTuple):
 
 
 class Layout:
-    """Of one version of a shard. The slots that it refers to are its *layers*, numbered from 1.
+    """The layout of one version of a shard. The slots that it refers to are its *layers*, numbered from 1.
 
     Readers take no lock. ``slots`` therefore only grows, and a layer is added before any block names it.
     """
@@ -117,7 +117,7 @@ class Layout:
         return 600 + len(self.layers) + 40 * len(self.slots)
 
     def needed_layers(self) -> list[int]:
-        """Those that a block names, or that the next write may use. The slots of the others may have been freed."""
+        """The layers that a block names, or that the next write may use. The slots of the others may be freed."""
         return [layer for layer in range(1, len(self.slots)) if layer in self.private or layer in self.layers]
 
     def add_layer(self, slot: int) -> int:

@@ -44,7 +44,7 @@ class KeyList:
 
 
 class PackedListings(ObjectStore):
-    """These methods of the store, which sets the attributes."""
+    """The listing methods of ``PackedStore``, which sets the attributes."""
 
     files: FileStore
     _disks: PackDisks

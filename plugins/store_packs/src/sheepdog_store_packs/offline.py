@@ -30,7 +30,7 @@ class PackedDisk(StoppedDisk):
         self.problems: list[str] = []
 
     def versions(self) -> Iterator[tuple[ShardKey, ShardVersion]]:
-        """Those of the index, and then those of the indexes that the node has kept aside.
+        """The versions in the index, and then those in the damaged indexes that the node has kept.
 
         :raises OSError: the directory cannot be read, or there is no space for a temporary copy of the index.
         :raises ConfigError: the index has a newer format.
@@ -47,7 +47,7 @@ class PackedDisk(StoppedDisk):
                 yield from self._of_index(name)
 
     def _of_index(self, name: str) -> Iterator[tuple[ShardKey, ShardVersion]]:
-        """SQLite may change a database and its log even to read them, so it gets a copy."""
+        """The versions in one index. SQLite may change a database and its log even to read them, so it gets a copy."""
         path, current = os.path.join(self._directory, name), name == FILE
         problems = self.problems if current else []
         with tempfile.TemporaryDirectory(prefix="sheepdog-index-") as temporary:
@@ -76,7 +76,7 @@ class PackedDisk(StoppedDisk):
 
     @cached_property
     def _sums(self) -> sqlite3.Connection | None:
-        """It is large, so SQLite gets a copy only if there is a log to apply."""
+        """The database of checksums. It is large, so SQLite gets a copy only if there is a log to apply."""
         path = os.path.join(self._directory, sums.FILE)
         if not os.path.isfile(path):
             return None  # SQLite would create it
@@ -132,7 +132,7 @@ class PackedDisk(StoppedDisk):
 
 
 def _copy_readable(source: str, target: str) -> None:
-    """Pages that cannot be read become zeros."""
+    """Copies the file, with zeros for the pages that cannot be read."""
     if not os.path.isfile(source):
         return
     try:

@@ -30,5 +30,5 @@ class OidFilter:
 
     @property
     def crowded(self) -> bool:
-        """A new filter would be wrong less often, because it is larger or leaves out the removed objects."""
+        """Whether a new filter would be wrong less often, because it is larger or leaves out the removed objects."""
         return self._room < 0

@@ -35,7 +35,7 @@ POSTPONE_ROOM_BYTES = 16 << 30  # with less free space, every removal frees its 
 
 @dataclass(slots=True)
 class _Use:
-    """Of one slot. The masks are those of ``Layout.mask``."""
+    """The references to one slot. The masks are those of ``Layout.mask``."""
 
     once: int = 0
     twice: int = 0
@@ -43,7 +43,7 @@ class _Use:
 
 
 class Reclaimer:
-    """Of one disk. Thread-safe."""
+    """Frees the unused blocks of one disk. Thread-safe."""
 
     def __init__(self, disk: PackDisk) -> None:
         self._disk = disk
@@ -71,7 +71,7 @@ class Reclaimer:
         """The families that have no member left.
 
         That needs no lock, because only a member can give a family another one. A new family is due before it has its
-        first member, but its lock is held until then. So the look at the locks comes before the one at the members.
+        first member, but its lock is held until then. So the locks are checked before the members.
         """
         disk = self._disk
         extinct = {family for family, lock in locks.items() if not disk.lock_of(lock).locked()}
@@ -83,13 +83,13 @@ class Reclaimer:
         return extinct - disk.frozen
 
     def _postpones(self, extinct: set[int], count_min: int) -> bool:
-        """Leaves the families to ``step`` if they are so many, and no write needs their space soon."""
+        """Leaves the families to ``step`` if there are ``count_min`` or more, and the disk has plenty of space."""
         if postpones := len(extinct) >= count_min and self._disk.files.has_room(POSTPONE_ROOM_BYTES):
             self._postponed = True
         return postpones
 
     def _free_extinct(self, families: set[int]) -> None:
-        """Frees their slots. It never waits for another thread that does, but leaves that thread's families to it."""
+        """Frees the slots of these families. It skips those that another thread is freeing, and never waits."""
         disk = self._disk
         with disk.lock:
             families = families - self._freeing
@@ -119,7 +119,7 @@ class Reclaimer:
         return len(self._soon) >= SOON_MAX or self._postponed or self._stepped > 0 or self._disk.commit_wanted
 
     def step(self) -> None:
-        """Commits and runs what has collected, and frees some of what is postponed. One call at a time.
+        """Commits, runs the collected passes, and frees some postponed families. One call may run at a time.
 
         A family has the number of its first serial, so this order is about that of the slots, and most of them are
         freed together with their neighbours. After an error the round ends, and ``run_due`` finds the rest.
@@ -158,7 +158,7 @@ class Reclaimer:
         self.run(families)
 
     def run_due(self, placement_oid: Callable[[int], int]) -> None:
-        """Goes on with the families that wait for a pass, for a bounded time.
+        """Continues with the families that wait for a pass, for a bounded time.
 
         :param placement_oid: as in ``Lineage``.
         """
@@ -177,7 +177,7 @@ class Reclaimer:
         disk.commit()
 
     def _pass(self, family: int, lock: int, placement_oid: Callable[[int], int] | None = None) -> int:
-        """Returns its work. With ``placement_oid``, a merge may come first. Without it, a long chain stays due."""
+        """Runs a pass, and returns its work. It may merge a long chain only with ``placement_oid``, or it stays due."""
         disk = self._disk
         with disk.lock_of(lock):
             disk.alarm.check()
@@ -189,7 +189,7 @@ class Reclaimer:
             changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
             members = {name: layout for name, layout in committed.items() if name not in pending} | changed
             if family in disk.frozen or not disk.lost.keys().isdisjoint(members):
-                return 0  # it stays due, and its blocks stay, until the cluster has what it has lost
+                return 0  # it stays due, and keeps its blocks, until the cluster has restored the lost shards
             long = is_long(members)
             moved = merge(disk, members, placement_oid) if placement_oid and long else 0
             if not moved:
@@ -206,9 +206,9 @@ class Reclaimer:
         return moved * BLOCK_WORK + self._pass(family, lock)
 
     def _free(self, family: int, committed: dict[Name, Layout], newer: list[tuple[Name, Layout]], settled: bool) -> int:
-        """Returns the number of layers that it has looked at.
+        """Frees the family's unused blocks, and returns the number of layers that it has examined.
 
-        :param settled: no member has a change that is not committed.
+        ``settled`` says that no member has an uncommitted change.
         """
         disk = self._disk
         pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
@@ -232,7 +232,7 @@ class Reclaimer:
         return sum(map(len, masks.values()))
 
     def _trim(self, at: int, slot: Slot, use: _Use | None) -> None:
-        """Frees what is unused of a slot that is nobody's private one."""
+        """Frees the unused blocks of a slot that is not private to any shard."""
         disk = self._disk
         if use is None:
             disk.files.punch(at, slot.size)
@@ -254,7 +254,7 @@ class Reclaimer:
             disk.note_slot(at, slot._replace(held=held))
 
     def _update(self, name: Name, stored: Layout, masks: dict[int, int], uses: dict[int, _Use]) -> None:
-        """The layout knows its shared blocks, and owns the slots that no other shard uses."""
+        """Updates the layout's count of shared blocks, and makes the slots private that no other shard uses."""
         shared = sum((mask & uses[slot].twice).bit_count() for slot, mask in masks.items())
         private = stored.private | {
             layer for layer, slot in enumerate(stored.slots) if slot in masks and len(uses[slot].names) == 1

@@ -75,7 +75,7 @@ class Pack(NamedTuple):
     """The end of its last slot."""
     stamp_at: int = 0
     version: int = 0
-    """The least that its stamp must say; 0 if it need not have one."""
+    """The lowest version that its stamp may have; 0 if it need not have a stamp."""
 
 
 class State(NamedTuple):

@@ -29,9 +29,9 @@ class Relative(NamedTuple):
     name: Name
     layout: Layout
     sums: array[int] | None = None
-    """Without them, all its blocks are compared."""
+    """The block checksums. Without them, all its blocks are compared."""
     checksums: BlockChecksums | None = None
-    """Has computed ``sums``."""
+    """The object that has computed ``sums``."""
 
 
 def candidates(disk: PackDisk, oids: Iterable[int], shard: int, distances: Mapping[int, int]) -> dict[int, Candidates]:

@@ -35,10 +35,10 @@ _UNFINISHED, _FINISHED = "index.tmp", "index.new"
 
 
 def prepare(directory: str, *, expected: bool, verify: bool) -> bool:
-    """The directory has a current index of the present format. Returns whether all of it has been verified.
+    """Gives the directory a current index of the present format. Returns whether all of it has been verified.
 
     :param expected: the disk has had an index.
-    :param verify: also a large one.
+    :param verify: verifies a large index too.
     :raises OSError: the disk fails, or has no space for a new index.
     :raises ConfigError: the index has a newer format.
     """
@@ -93,7 +93,7 @@ def _inspected(path: str, *, with_log: bool = True) -> Iterator[Inspection | Non
 
 @contextmanager
 def _raising_for_the_host(path: str) -> Iterator[None]:
-    """A full disk, a lock of another program, or a lack of memory or descriptors says nothing about the database."""
+    """Raises OSError for a full disk, a foreign lock, or a lack of memory or descriptors, which are no damage."""
     try:
         with full_as_oserror():
             yield
@@ -185,7 +185,7 @@ def _log_sums(order: str, data: bytearray, sums: tuple[int, int]) -> tuple[int, 
 
 
 def rewrite(directory: str, source: Inspection | None, reason: str) -> bool:
-    """The index is a new database with the trusted rows of ``source``. Returns False if no row could be trusted.
+    """Replaces the index with one that has the trusted rows of ``source``. False if no row could be trusted.
 
     :param reason: what is damaged; empty for a new disk and for a migration.
     :raises OSError: the old database is still in its place, or the next call of ``finish`` replaces it.
@@ -292,7 +292,7 @@ def _keep_database(directory: str, kept: str) -> None:
 
 
 def finish(directory: str) -> None:
-    """A complete new database has taken the place of the old one, also after a crash. An incomplete one is gone."""
+    """Moves a complete new database into place, also after a crash, and removes an incomplete one."""
     path, finished = os.path.join(directory, FILE), os.path.join(directory, _FINISHED)
     remove_path(os.path.join(directory, _UNFINISHED))
     if os.path.exists(finished):

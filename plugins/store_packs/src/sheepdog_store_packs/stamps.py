@@ -28,7 +28,7 @@ _NAME = re.compile(r"[0-7][0-9a-f]{7}\.pack", re.ASCII)
 class Stamp(NamedTuple):
     version: int
     commits: int
-    """The index has durably had at least so many."""
+    """The index has had at least this many durable commits."""
 
     def pack(self, number: int) -> bytes:
         """The block for the pack with that number."""

@@ -62,7 +62,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LOOKED_UP_SINGLY_MAX = 32  # of more shards, one query tells which are on a disk
+LOOKED_UP_SINGLY_MAX = 32  # for more shards, one query finds those that are on a disk
 SMALL_BLOCKS = 4  # of a replaced shard whose space can wait
 
 
@@ -84,7 +84,7 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
         )
         self._integrity = PackIntegrity(self._disks)
         self._checksums: BlockChecksums | None = None
-        # During a conversion, a call that is under way in the former store may still create a file.
+        # During a conversion, a call that is still running in the former store may create a file.
         self._has_files = options.converting or any(chain(files.keys(), files.stale_keys()))
         self.integrity.repairing(self._finish_moves)
         self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
@@ -653,7 +653,7 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
         self.integrity.check()
         self._exchanges.upkeep()
         for disk in self._disks.open:
-            disk.seal()  # a failed writeback is noticed even if nobody asks
+            disk.seal()  # detects a failed writeback even if no client flushes
             self._disks.reclaimer(disk).run_due(self._disks.lineage.placement_oid)
             disk.files.close_idle()
             disk.sums.upkeep()

@@ -1,4 +1,4 @@
-"""Looks into the packs of a sheep from outside, as tests of a classic cluster look at object files."""
+"""Inspects the packs of a node from outside, as tests of a classic cluster inspect object files."""
 
 from __future__ import annotations
 
