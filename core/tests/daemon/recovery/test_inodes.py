@@ -31,7 +31,7 @@ def anyio_backend():
 
 
 def inode_on(w, *order, without=()):
-    """The inode of a volume whose holders are these."""
+    """The inode of a volume that has these replica nodes, in this order."""
     wanted = [w.sheep[number].node.id for number in order]
     return next(
         inode_oid(vid)
@@ -128,8 +128,7 @@ async def test_small_answers_read_little(make_store, monkeypatch):
 
 @pytest.mark.parametrize("old", [False, True])
 async def test_unchanged_copy(make_store, monkeypatch, answered, old):
-    """A sheep that returns takes its own copy up again if it is as that of the others. Nobody hashes all of it for
-    that, unless one of them is an old sheep."""
+    """A returning node revives its replica if that equals the others. Only an old release hashes all of it."""
     async with world(3, make_store) as w:
         same, changed = inode_on(w, 0, 1), inode_on(w, 1, 0)
         for oid in (same, changed):
@@ -193,7 +192,7 @@ def know(w, vid, *, deleted):
 
 
 async def away_with_deleted(w, count):
-    """Node 0 has the inodes of that many deleted volumes, has left, and nobody has changed them since."""
+    """Node 0 has left with that many tombstones, which have not changed since."""
     vids = []
     for _ in range(count):
         oid = inode_on(w, 0, 1, without=vids)
@@ -216,7 +215,7 @@ def count_calls(monkeypatch, store, *names):
 
 
 async def test_deleted_volumes_cost_nothing(make_store, monkeypatch, answered):
-    """A sheep that was away keeps the inodes of deleted volumes: none is set aside, compared or fetched."""
+    """A returning node keeps its tombstones: none is marked stale, compared or fetched."""
     async with world(3, make_store) as w:
         vids = await away_with_deleted(w, 5)
         calls = count_calls(monkeypatch, w.sheep[0].store, "retire", "revive", "create", "receive")

@@ -46,7 +46,7 @@ def moved(monkeypatch):
 
 
 class Scene:
-    """One object. Nobody announces the end of a recovery, so stale versions stay, as during the grace period."""
+    """One object. No node announces the end of a recovery, so stale versions stay, as during the grace period."""
 
     def __init__(self, made, shards):
         self.world, self.shards, self.content = made, shards, bytearray(OLD)

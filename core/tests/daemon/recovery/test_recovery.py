@@ -33,7 +33,7 @@ def anyio_backend():
 
 
 async def left_behind(w, number, oid, content):
-    """The sheep has a version of epoch 1 set aside, and no epoch was gathered yet."""
+    """Gives the node a stale version of epoch 1, while no epoch is clean yet."""
     await w.recovered()
     with anyio.fail_after(30):
         while any(plane.recovery.standing.progress.gathered != w.epoch for plane in w.sheep):
@@ -49,7 +49,7 @@ async def left_behind(w, number, oid, content):
 
 
 async def test_leaving_and_joining_keep_the_copies(make_store):
-    """After every change each object has its copies where the ring wants them, and nothing set aside is left."""
+    """After every change, each object has its replicas where the ring places them, and no stale version is left."""
     async with world(4, make_store) as w:
         contents = {data_oid(VID, index): random_bytes(index, OBJECT) for index in range(6)}
         for oid, content in contents.items():
@@ -83,7 +83,7 @@ async def test_a_new_recovery_has_no_progress(make_store):
 
 
 async def test_object_comes_back_with_its_holders(make_store):
-    """An object all of whose holders are gone is recovered when one of them returns, also after later epochs."""
+    """An object whose replica nodes are all gone is recovered when one of them returns, also after later epochs."""
     async with world(4, make_store) as w:
         oid = w.object_on(0, 1)
         content = random_bytes(1, OBJECT)
@@ -216,7 +216,7 @@ async def test_missed_epoch_over_a_restart(make_store):
 
 
 async def test_removal_while_fetching(make_store):
-    """An object that is removed while a new holder fetches it does not come back."""
+    """An object that is removed while a new replica node fetches it does not come back."""
     async with world(3, make_store, copies=2) as w:
         oid = w.object_on(0, 1)
         await w.sheep[0].objects.create(oid, 0, b"x" * 4096)
@@ -268,7 +268,7 @@ async def test_removed_while_a_holder_was_away(make_store, kind):
 
 
 async def test_removed_before_everybody_restarted(make_store, tmp_path):
-    """What was removed while a node was away stays removed, even if everybody else was killed before it returned."""
+    """An object removed in a node's absence stays removed, even if all other nodes are killed before it returns."""
     async with world(3, make_store) as w:
         first, second = w.sheep[0].node.id, w.sheep[1].node.id
         candidates = (attribute_oid(VID, number) for number in range(100_000))
@@ -277,7 +277,7 @@ async def test_removed_before_everybody_restarted(make_store, tmp_path):
         for base, plane in zip(bases, w.sheep, strict=True):
             base.mkdir()
             plane.recovery.standing.notes = FileNotes(str(base))
-            plane.state.recovery_disabled = True  # so that the epoch is not gathered before the removal
+            plane.state.recovery_disabled = True  # so that the epoch is not clean before the removal
         await w.sheep[0].objects.create(oid, 0, b"x" * 4096)
         await w.change(1, 2)
         await w.sheep[1].objects.remove(oid)
@@ -298,7 +298,7 @@ async def test_removed_before_everybody_restarted(make_store, tmp_path):
 
 
 async def test_fewer_and_more_copies_at_once(make_store):
-    """A holder that was none for a moment, while a volume had fewer copies, does not serve what it missed."""
+    """A replica that was surplus while a volume had fewer replicas is not served, because it has missed writes."""
     async with world(3, make_store, copies=3) as w:
         oid = w.object_on(0, 1, 2, copies=3)
         old, new = random_bytes(1, OBJECT), random_bytes(2, OBJECT)
@@ -365,8 +365,10 @@ class Cramped(Incoming):
 @pytest.mark.parametrize("pieces", [1, 2])
 @pytest.mark.parametrize("step", ["write", "finish"])
 async def test_full_disk_during_recovery(make_store, monkeypatch, step, pieces):
-    """What finds no space at its new holder stays where it was set aside, is served again once there is space, and only
-    then is cleaned up. Nothing is left of what was received in vain."""
+    """An object that finds no space on its new node stays stale on the old one until there is space for it.
+
+    Only then is the stale version deleted. The failed transfers leave nothing behind.
+    """
     monkeypatch.setattr(recovery, "ROOM_RETRY_S", 0.1)
     monkeypatch.setattr(recovery_pace, "PIECE_BYTES", OBJECT // pieces)
     async with world(2, make_store, copies=1) as w:

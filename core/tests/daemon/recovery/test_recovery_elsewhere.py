@@ -26,12 +26,12 @@ def anyio_backend():
 
 
 def former(w, epoch, *addresses):
-    """``epoch`` was one of sheep under these addresses, which nobody has now."""
+    """Makes the members of ``epoch`` nodes with these addresses, which no node has now."""
     w.rings[epoch] = Ring([replace(w.node(0), id=NodeId.of("10.9.9.9", port), zone=port) for port in addresses])
 
 
 async def test_new_addresses(make_store):
-    """Sheep that all have other addresses than in the last epoch bring back everything, each from whoever has it."""
+    """Nodes that all have new addresses recover every object, from whichever node has it."""
     async with world(3, make_store) as w:
         contents = {data_oid(VID, index): random_bytes(index, OBJECT) for index in range(6)}
         for index, (oid, content) in enumerate(contents.items()):
@@ -66,8 +66,10 @@ async def test_new_addresses_one_after_the_other(make_store):
 
 
 async def test_older_than_the_doubt(make_store):
-    """A copy that is older than an epoch whose holders are absent may lack changes: it is neither served nor lost. Once
-    its volume is deleted nobody misses it."""
+    """A replica that is older than an epoch whose nodes are absent may lack writes, and is neither served nor lost.
+
+    Once its volume is deleted, it no longer counts as missing.
+    """
     async with world(2, make_store, copies=1) as w:
         oid, content = data_oid(VID, 1), random_bytes(1, OBJECT)
         w.put(0, oid, content)
@@ -109,8 +111,10 @@ async def test_unchecked_under_the_former_address(make_store):
 
 @pytest.mark.parametrize("epoch", [1, 7])
 async def test_under_any_epoch(make_store, epoch):
-    """An object that nobody can have changed, and that lies only in the stale area of a sheep that it does not belong
-    to, is found if a volume names it, whatever epoch it is marked with."""
+    """An object that no node can have changed is found in any node's stale area if a volume references it.
+
+    The epoch of the stale version does not matter then.
+    """
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(1, copies=1), random_bytes(1, OBJECT)
         inode = bytearray(MAP_OFFSET + 4 * index_of(oid) + 4)

@@ -40,7 +40,7 @@ class _World:
 
 
 async def test_full_speed_without_clients():
-    """Nobody else wants anything: no breath, and large pieces several at a time. With clients: one by one."""
+    """Without clients, several large pieces are fetched at a time without pauses. With clients, one by one."""
     w = _World()
     with anyio.fail_after(30):
         for _ in range(3):
@@ -103,7 +103,7 @@ async def test_clients_of_long_ago():
 
 
 async def test_what_a_client_waits_for_takes_no_breath(monkeypatch):
-    """An object that becomes urgent in the middle of a breath goes on at once; the others go on breathing."""
+    """An object that becomes urgent during a pause continues at once, and the others keep waiting."""
     monkeypatch.setattr(recovery_pace, "DEBT_S_MAX", 3600.0)
     w = _World()
     w.request()
@@ -120,7 +120,7 @@ async def test_what_a_client_waits_for_takes_no_breath(monkeypatch):
 
 
 async def test_the_others_stand_back(monkeypatch):
-    """While an urgent object is fetched all others wait; when it is there they all go on, and not later."""
+    """While an urgent object is fetched all others wait, and they continue as soon as it has arrived."""
     monkeypatch.setattr(recovery_pace, "STAND_BACK_S", 3600.0)
     w = _World()
     w.pace.hurry(1)
@@ -171,7 +171,7 @@ async def test_few_pieces_at_a_time():
 
 
 async def test_a_wait_that_is_given_up_holds_nobody_up():
-    """Whoever is cancelled in the moment of being let in lets the next one in."""
+    """A waiter that is cancelled just as it is admitted passes its turn to the next one."""
     w = _World()
     w.request()
     counted = await w.pace.breath(1)
@@ -203,8 +203,7 @@ async def test_clients_at_the_source():
 
 
 def test_what_other_sheep_recover_is_no_client():
-    """Requests to settle objects, and copies and strips that are brought, do not slow down the recovery that made
-    them."""
+    """Resync requests, and the replicas and shards that they send, do not slow down the recovery that causes them."""
     stats = Stats()
     for opcode in (SETTLE, Op.CREATE_AND_WRITE_PEER):
         stats.peer.began(Request(opcode))

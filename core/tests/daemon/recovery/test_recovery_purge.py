@@ -1,4 +1,4 @@
-"""When what was set aside goes: not before everybody has what it may need."""
+"""Stale versions are deleted only when all members have what they need."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def anyio_backend():
 
 
 async def test_late_purge_spares_what_a_newer_epoch_sets_aside(make_store):
-    """The purge after an epoch may run when the next has begun; what that set aside is needed."""
+    """The purge of one epoch may run after the next has begun, and must keep what that one has marked stale."""
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(0, copies=1), random_bytes(1, OBJECT)
         await w.sheep[0].objects.create(oid, 0, content)
@@ -66,7 +66,7 @@ async def test_late_purge_spares_what_a_newer_epoch_sets_aside(make_store):
 
 
 async def test_nothing_is_cleaned_up_while_others_recover(make_store):
-    """CLEANUP is refused until everybody has everything."""
+    """CLEANUP is refused until the epoch is clean."""
     async with world(2, make_store, copies=1) as w:
         oid = w.object_on(0, copies=1)
         await w.sheep[0].objects.create(oid, 0, b"x" * 4096)
@@ -97,9 +97,10 @@ async def _change_and_purge(w):
 
 
 async def _one_looks_for_what_the_other_has(w):
-    """After an epoch that everybody had recovered: the next search of the second sheep says so, and waits.
+    """After a clean epoch, makes the second node's next search signal its start, and wait.
 
-    :return: oid and content of what the first has set aside, event of the search, event that lets it go on.
+    :return: the oid and content of the first node's stale version, the event of the search, and the one that resumes
+        it.
     """
     oid, content = w.object_on(1, copies=1), random_bytes(1, OBJECT)
     await _change_and_purge(w)
@@ -121,7 +122,7 @@ async def _one_looks_for_what_the_other_has(w):
 
 
 async def test_cleaning_up_while_another_recovers_again(make_store):
-    """CLEANUP in an epoch that everybody had recovered leaves what a sheep that was restarted since still looks for."""
+    """CLEANUP in a clean epoch keeps the stale versions that a restarted node is still searching for."""
     async with world(2, make_store, copies=1) as w:
         oid, content, searched, go = await _one_looks_for_what_the_other_has(w)
         w.sheep[1].recovery.membership_changed(w.sheep[1].state.ring, False)
@@ -141,8 +142,7 @@ async def test_cleaning_up_while_another_recovers_again(make_store):
 
 
 async def test_one_who_is_done_keeps_what_another_still_looks_for(make_store):
-    """All were killed after an epoch that everybody had recovered, and one has what another must find: being done
-    first, it keeps that until the other has it."""
+    """After all nodes were killed in a clean epoch, one that finishes first keeps what another has yet to fetch."""
     async with world(2, make_store, copies=1) as w:
         oid, content, searched, go = await _one_looks_for_what_the_other_has(w)
         w.restart()
@@ -161,8 +161,7 @@ async def test_one_who_is_done_keeps_what_another_still_looks_for(make_store):
 
 
 async def test_only_version_on_a_disk_of_another(make_store):
-    """A disk with an object that belongs elsewhere, and is not there, was put in: the object is set aside and stays,
-    while one that its holder has goes."""
+    """A new disk has an object that belongs to another node. It stays stale until that node has its own replica."""
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(1, copies=1), random_bytes(1, OBJECT)
         await _change_and_purge(w)

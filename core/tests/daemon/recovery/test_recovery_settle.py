@@ -1,4 +1,4 @@
-"""Holders of one object give one answer: strips, settling, and what is noted over a crash."""
+"""The replica nodes of an object agree: erasure-coded shards, resync, and the marks that survive a crash."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, VID, digest, world
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60)]
-POLICY = 0x11  # 2 data strips, 1 parity strip
+POLICY = 0x11  # 2 data shards, 1 parity shard
 STRIP = OBJECT // 2
 
 
 @pytest.fixture
 def anyio_backend():
-    """The loop that sheep run on; settling over a simulated network on trio is tested by the simulation."""
+    """The loop that nodes run on. The simulation tests resync on trio, over a simulated network."""
     return "asyncio"
 
 
@@ -41,7 +41,7 @@ def striped(make_store, count):
 
 
 def strips(w, oid):
-    """Strip index -> content, as the present holders have them."""
+    """The content of each shard on its current node, by shard index."""
     holders = w.rings[w.epoch].holders(oid, 3)
     numbers = {plane.node.id: number for number, plane in enumerate(w.sheep)}
     return {
@@ -52,7 +52,7 @@ def strips(w, oid):
 
 
 def whole(w, oid):
-    """All strips are there and agree."""
+    """Whether all shards exist and agree."""
     parts = strips(w, oid)
     scheme = w.sheep[w.members[0]].placer.placement(oid).scheme
     return len(parts) == 3 and scheme.verify(parts)
@@ -65,7 +65,7 @@ async def until(condition, limit_s=15):
 
 
 async def test_strips_follow_the_ring(make_store):
-    """After every change each holder has the strip of its place, also those that had another one before."""
+    """After every change, each node has the shard of its position, even if it had another one before."""
     async with striped(make_store, 5) as w:
         contents = {data_oid(VID, index): random_bytes(index, OBJECT) for index in range(5)}
         for oid, content in contents.items():
@@ -80,7 +80,7 @@ async def test_strips_follow_the_ring(make_store):
 
 
 async def test_striped_io_right_after_a_change(make_store):
-    """Reads and partial writes need not wait for recovery, and leave strips that agree."""
+    """Reads and partial writes need not wait for recovery, and leave shards that agree."""
     async with striped(make_store, 5) as w:
         contents = {data_oid(VID, index): bytearray(random_bytes(index, OBJECT)) for index in range(5)}
         for oid, content in contents.items():
@@ -99,7 +99,7 @@ async def test_striped_io_right_after_a_change(make_store):
 
 
 async def test_writes_during_striped_recovery(make_store):
-    """Writers that go on while strips move lose nothing and leave strips that agree."""
+    """Writes that continue while shards move lose nothing, and leave shards that agree."""
     async with striped(make_store, 4) as w:
         oids = [data_oid(VID, index) for index in range(4)]
         contents = {oid: bytearray(OBJECT) for oid in oids}
@@ -130,7 +130,7 @@ async def test_writes_during_striped_recovery(make_store):
 
 
 async def test_too_few_strips_fail_and_come_back(make_store):
-    """With fewer strips than data strips a read fails cleanly; with the nodes back the data is as before."""
+    """With too few shards a read fails cleanly, and when the nodes return the data is as before."""
     async with striped(make_store, 3) as w:
         oid = data_oid(VID, 1)
         content = random_bytes(1, OBJECT)
@@ -150,7 +150,7 @@ async def test_too_few_strips_fail_and_come_back(make_store):
 
 
 async def test_interrupted_striped_write_is_settled(make_store):
-    """Parity that does not belong to the data, as an interrupted write leaves it, is computed anew."""
+    """Parity that does not match the data, as after an interrupted write, is computed again."""
     async with striped(make_store, 3) as w:
         oid = data_oid(VID, 1)
         content = random_bytes(1, OBJECT)
@@ -168,7 +168,7 @@ async def test_interrupted_striped_write_is_settled(make_store):
 
 
 async def test_missing_and_different_copies_are_settled(make_store):
-    """Settling gives every holder the primary's content, whether it had another one or none."""
+    """A resync gives every replica node the primary's content, whether it had another one or none."""
     async with world(3, make_store, copies=3) as w:
         oid = w.object_on(0, 1, 2, copies=3)
         for number, content in enumerate((b"a", b"b")):
@@ -218,7 +218,7 @@ class Held:
 
 
 async def test_settled_copies_stay_in_their_epoch(make_store):
-    """What settling found under one epoch it brings to nobody under the next: who is no holder then keeps no copy."""
+    """A resync sends nothing after its epoch has ended, so a former replica node keeps no live replica."""
     async with world(3, make_store) as w:
         oid = w.object_on(0, 2)
         await w.change(0, 1)
@@ -230,7 +230,7 @@ async def test_settled_copies_stay_in_their_epoch(make_store):
         w.sheep[0].unsettled.oids[oid] = None
         await held.done.wait()
         await w.change(0, 1, 2)
-        await until(lambda: not w.has(1, oid))  # set aside
+        await until(lambda: not w.has(1, oid))  # marked stale
         held.go.set()
         await w.recovered()
         await until(lambda: not w.sheep[0].unsettled.oids)
@@ -281,7 +281,7 @@ async def test_interrupted_push_leaves_no_partial_large_shard(make_store, monkey
 
 
 async def test_settled_copies_replace_nothing_newer(make_store):
-    """A primary that is none any more does not bring what it read before to a holder that has a newer change."""
+    """A former primary does not send the content that it has read earlier to a node that has a newer write."""
     async with world(4, make_store, copies=3) as w:
         oid = w.object_on(3, 0, 1, copies=3)
         await w.change(0, 1, 2)
@@ -310,7 +310,7 @@ async def test_settled_copies_replace_nothing_newer(make_store):
 
 
 async def test_settled_strips_stay_in_their_epoch(make_store):
-    """A strip that its primary computed for itself is not stored where another strip belongs by now."""
+    """A primary does not store a shard that it has computed for itself if another shard belongs there by now."""
     async with striped(make_store, 4) as w:
         oid = w.object_on(3, 0, 1, 2, copies=4)
         await w.change(0, 1, 2)
@@ -327,7 +327,7 @@ async def test_settled_strips_stay_in_their_epoch(make_store):
         w.sheep[0].unsettled.oids[oid] = None
         await held.done.wait()
         await w.change(0, 1, 2, 3)
-        await until(lambda: not w.sheep[0].recovery._aside._rings)  # what does not belong here was set aside
+        await until(lambda: not w.sheep[0].recovery._aside._rings)  # the shards of other nodes are marked stale
         held.go.set()
         await w.recovered()
         await until(lambda: whole(w, oid))
@@ -337,7 +337,7 @@ async def test_settled_strips_stay_in_their_epoch(make_store):
 
 
 async def test_decision_stays_in_its_epoch():
-    """What becomes of a change that is half-way is told to nobody after the epoch in which it was found out."""
+    """The decision on an interrupted write is sent to no node after the epoch in which it was made."""
     nodes = [NodeId.of("127.0.0.1", port) for port in (1, 2)]
     waiting, told, results = [], [], []
 

@@ -1,4 +1,4 @@
-"""Holders die in the middle of a change of strips, and are back before the object is rebuilt."""
+"""Nodes die during a write to an erasure-coded object, and return before the object is rebuilt."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def make_store(number):
 
 
 async def content_after(monkeypatch, reached, *absences):
-    """A change gets to some holders; in each of the next epochs some are absent, and then all are back."""
+    """A write reaches some nodes. In each of the next epochs some nodes are absent, and then all are back."""
     async with world(4, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
         oid = made.object_on(0, 1, 2, copies=3)
         await made.sheep[0].objects.create(oid, 0, OLD)
@@ -60,7 +60,7 @@ async def content_after(monkeypatch, reached, *absences):
 
 @pytest.mark.parametrize("absent", range(3))
 async def test_one_missed_it(monkeypatch, absent):
-    """The others have decided that the change stays: the old strip is not mixed with theirs."""
+    """The other nodes have decided that the write stays, so the old shard is not mixed with theirs."""
     assert await content_after(monkeypatch, {0, 1, 2} - {absent}, {absent}) == NEW
 
 
@@ -72,7 +72,7 @@ async def test_another_goes_later(monkeypatch, absent, later):
 
 @pytest.mark.parametrize("present", range(3))
 async def test_too_few_to_decide(monkeypatch, present):
-    """The only one that has the change can still take it back when the others return."""
+    """The only node that has the write can still roll it back when the others return."""
     assert await content_after(monkeypatch, {present}, {0, 1, 2} - {present}) == OLD
 
 
@@ -83,7 +83,7 @@ async def test_only_the_absent_one_has_it(monkeypatch, absent):
 
 
 async def test_marked_and_removed():
-    """A holder does not go on doubting an object that is gone."""
+    """A node drops its resync mark for an object that no longer exists."""
     async with world(3, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
         unsettled = made.sheep[1].unsettled
         unsettled.oids[made.object_on(0, 1, 2, copies=3)] = None

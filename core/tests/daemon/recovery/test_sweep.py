@@ -31,7 +31,7 @@ def anyio_backend():
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    """Nobody waits for further deletions."""
+    """Shortens the sweep's wait for further deletions."""
     monkeypatch.setattr(sweep, "DELAY_S", 0.05)
 
 
@@ -58,7 +58,7 @@ async def make(w, vid, entries=(), *, parent=0):
 
 
 async def delete(w, vid, *, wiped=True):
-    """The volume is deleted, while nobody releases what its map named."""
+    """Deletes the volume without releasing the objects in its block map."""
     if wiped:
         for plane in w.sheep:
             w_header = replace(InodeHeader(vdi_id=vid, nr_copies=3, block_size_shift=22), name=b"").pack()
@@ -83,14 +83,16 @@ async def gathered(w):
     await w.change(*range(len(w.sheep)))
     await w.recovered()
     with anyio.fail_after(30):
-        # Sheep sweep by themselves when everybody has recovered, which would take from what a test counts.
+        # Nodes sweep by themselves when the epoch becomes clean, which would lower the counts in the tests.
         while any(not plane.recovery.whole() or plane.recovery.sweeper._running for plane in w.sheep):
             await anyio.sleep(0.01)
 
 
 async def test_deletion_that_a_full_disk_interrupted(make_store):
-    """A holder has no space for the map write that releases an object. The next attempt finds the map cleared already;
-    with the deletion of the volume the object goes all the same."""
+    """A node has no space for the map write that releases an object, and the retry finds the map already cleared.
+
+    The object is removed anyway when the volume is deleted.
+    """
     async with world(3, make_store, copies=3) as w:
         await gathered(w)
         await make(w, GONE, {1: GONE})
@@ -117,7 +119,7 @@ async def test_deletion_that_a_full_disk_interrupted(make_store):
 
 
 async def test_end_of_recovery(make_store):
-    """What could not be removed during recovery goes when everybody has recovered."""
+    """Objects that could not be removed during recovery are removed when the epoch is clean."""
     async with world(3, make_store, copies=3) as w:
         await make(w, GONE, {1: GONE})
         others = (ledger_oid(data_oid(GONE, 2)), vmstate_oid(GONE, 0))
@@ -164,7 +166,7 @@ async def test_what_a_living_volume_names_stays(make_store):
 
 
 async def test_every_copy_of_a_map_counts(make_store):
-    """A change of the descendant's map that has reached some holders only may be undone: the object stays."""
+    """A write to the descendant's map that has reached only some replicas may be undone, so the object stays."""
     async with world(3, make_store, copies=3) as w:
         await gathered(w)
         await make(w, GONE, {1: GONE})
@@ -182,7 +184,7 @@ async def test_every_copy_of_a_map_counts(make_store):
 
 
 async def test_copy_of_a_map_that_is_not_given(make_store, monkeypatch):
-    """While a holder does not say what its copy of the descendant's map names, everything stays."""
+    """While a node does not return its replica of the descendant's map, all objects stay."""
     async with world(3, make_store, copies=3) as w:
         await gathered(w)
         await make(w, GONE, {1: GONE})

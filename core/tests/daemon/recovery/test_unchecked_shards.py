@@ -1,4 +1,4 @@
-"""A slow node has a live shard that missed the writes of an epoch, and has yet to mark it stale. Nobody may use it."""
+"""A slow node has yet to mark stale a shard that has missed the writes of an epoch. No node may use that shard."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ def make_store(number):
 
 
 async def test_not_asked_until_it_is_back():
-    """Whoever still knows it from an older ring is told at once that there is no answer."""
+    """A request to a node that has left fails at once, even if the sender knows that node from an older ring."""
     async with world(3, make_store, copies=3) as made:
         asking, oid = made.sheep[0], made.object_on(0, 1, 2, copies=3)
         await asking.objects.create(oid, 0, b"x")
@@ -44,7 +44,7 @@ async def test_not_asked_until_it_is_back():
 
 
 async def test_leaves_while_strips_are_collected():
-    """The object is not held up by the settling that began under the older ring."""
+    """A resync that began under the older ring does not block the object."""
     async with world(4, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
         primary, oid = made.sheep[0], made.object_on(0, 1, 2, copies=3)
         await primary.objects.create(oid, 0, b"x" * 512)

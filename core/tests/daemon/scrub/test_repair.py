@@ -76,7 +76,7 @@ def test_best_of(looks, best):
     ],
 )
 def test_best_of_by_majority(looks, best):
-    """Asked by ``vdi check``, what most holders have wins over checksums, unless it is known to be corrupt."""
+    """For ``vdi check``, the majority wins over checksums, unless its content is known to be corrupt."""
     found = {number: Look(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
 
     assert best_of(found, by_majority=True) == best
@@ -104,7 +104,7 @@ def scheme(request):
 
 
 def test_strips_that_fit(scheme):
-    """Strips that fit together are right, with and without checksums; a missing one is computed."""
+    """Shards that fit together are right, with and without checksums, and a missing one is computed."""
     whole = strips_of(scheme, 1)
 
     assert judge_strips(scheme, whole, set(), scheme.shards) == {}
@@ -116,7 +116,7 @@ def test_strips_that_fit(scheme):
 
 
 def test_strips_by_checksum(scheme):
-    """Strips that are known to be right tell what each other one should be."""
+    """Verified shards determine the content of all other ones."""
     whole = strips_of(scheme, 2)
     right = set(range(1, scheme.shards_to_read + 1))
     parts = {**whole, 0: spoilt(whole[0])}
@@ -127,7 +127,7 @@ def test_strips_by_checksum(scheme):
 
 
 def test_strips_that_nothing_tells(scheme):
-    """Too few strips, or right ones of different changes, are left alone."""
+    """Too few shards, or verified ones from different writes, are left alone."""
     whole = strips_of(scheme, 3)
     few = {index: whole[index] for index in range(scheme.shards_to_read - 1)}
 
@@ -136,7 +136,7 @@ def test_strips_that_nothing_tells(scheme):
 
 
 def test_strips_by_parity(scheme):
-    """Without checksums one wrong strip is found if there is parity to spare, else nothing is touched."""
+    """Without checksums, one wrong shard is found if there is parity to spare. Otherwise nothing is changed."""
     whole = strips_of(scheme, 5)
     for bad in whole:
         wrong = judge_strips(scheme, {**whole, bad: spoilt(whole[bad])}, set(), scheme.shards)
@@ -291,7 +291,7 @@ async def test_repair_continues_after_a_restart(scene, tmp_path):
 
 @pytest.mark.anyio
 async def test_corrupt_copies_are_announced_and_repaired(scene):
-    """A read of a corrupt copy gives the bytes of another holder, tells observers, and has the copy repaired."""
+    """A read of a corrupt replica returns the data of another one, notifies observers, and starts a repair."""
     oid = scene.world.object_on(0, 1, 2, copies=3)
     good = content_of(1)
     await scene.plane(0).objects.create(oid, 0, good)
@@ -361,7 +361,7 @@ async def test_unknown_copies_are_compared(scene):
 
 @pytest.mark.anyio
 async def test_unknown_copies_are_compared_after_the_start(scene):
-    """Without anybody asking: a sheep that has started has compared what has no checksums, and reads nothing else."""
+    """After its start, a node compares the shards without checksums by itself, and reads no others."""
     oid = scene.world.object_on(0, 1, 2, copies=3)
     known = scene.world.object_on(1, 2, 0, copies=3)
     for number, each in enumerate((oid, known)):
@@ -416,7 +416,7 @@ async def test_repair_of_one_copy_touches_no_other(scene):
     before = scene.stored(0, oid)
 
     await scene.plane(2).repairs.repair(oid)
-    await anyio.sleep(1.0)  # longer than an object waits to be settled
+    await anyio.sleep(1.0)  # longer than an object waits for its resync
 
     assert scene.stored(2, oid) == good
     assert scene.stored(0, oid) == before
@@ -426,7 +426,7 @@ async def test_repair_of_one_copy_touches_no_other(scene):
 @pytest.mark.anyio
 @pytest.mark.parametrize("known", [False, True])
 async def test_settling_prefers_what_is_right(scene, known):
-    """Settling an object does not copy the primary's bytes over those of holders that are known to be right."""
+    """A resync does not copy the primary's data over replicas that are known to be right."""
     oid = scene.world.object_on(0, 1, 2, copies=3)
     good = content_of(6)
     await scene.plane(0).objects.create(oid, 0, good)
@@ -484,7 +484,7 @@ async def test_a_former_primary_does_not_repair_itself(scene, monkeypatch, by_sc
 
 @pytest.mark.anyio
 async def test_nothing_good_is_left(scene):
-    """Corrupt copies are kept as they are and named; a good one that turns up mends them."""
+    """Corrupt replicas are kept as they are and listed, and are repaired when an intact one turns up."""
     oid = scene.world.object_on(0, 1, 2, copies=3)
     good = content_of(3)
     await scene.plane(0).objects.create(oid, 0, good)
@@ -537,7 +537,7 @@ async def test_writes_beside_comparisons(scene):
 
 @pytest.mark.anyio
 async def test_corrupt_source_in_recovery(scene):
-    """A holder that recovers takes the good copy, never the corrupt one; with none it waits and nothing is lost."""
+    """A recovering node takes the intact replica, never the corrupt one. Without one it waits, and loses nothing."""
     made = scene.world
     oid = made.object_on(0, 1, 2, 3, copies=4)
     lost = made.object_on(1, 0, 2, 3, copies=4)

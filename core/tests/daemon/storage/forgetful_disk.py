@@ -105,10 +105,11 @@ class Machines:
     """Disks, journals and logs of all sheep."""
 
     def __init__(self, base, count, *, kind="plain", journal=False, logged=True):
-        """
+        """Sets up the machines.
+
         :param kind: of the stores.
         :param journal: as with ``-j``.
-        :param logged: without a journal, changes of strips are logged.
+        :param logged: without a journal, changes of erasure-coded shards are logged.
         """
         self.base = base
         self.count = count

@@ -1,4 +1,4 @@
-"""Checksums of many blocks are those of each, whoever makes them: the extension in C or the xxhash package."""
+"""The C extension and the xxhash package compute the same checksums for many blocks as for each single one."""
 
 import os
 import random

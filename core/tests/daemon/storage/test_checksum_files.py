@@ -126,8 +126,11 @@ def test_another_program_used_the_directory(tmp_path):
 
 
 def test_whose_config(tmp_path):
-    """A sheep that dies while it replaces its config file has used the directory itself, with either of the two; a copy
-    of the directory is no use of it. Whoever else replaced the file is noticed, once."""
+    """Another program's replacement of the config file is noticed once.
+
+    A crash while the node itself replaces the file does not count, whichever file it leaves, and neither does a copy of
+    the directory.
+    """
 
     def used_elsewhere(base=tmp_path):
         found = []
@@ -350,8 +353,10 @@ def saved_then_changed(tmp_path, change, *, stale=False):
 
 @pytest.mark.parametrize("stale", [False, True])
 def test_edited_while_no_sheep_ran(tmp_path, stale):
-    """Another time of the last change, before our start: somebody did that on purpose. What lies there is served as it
-    is, unknown until it is compared, changed or accepted; its neighbours keep their checksums."""
+    """A different modification time from before the start means a deliberate edit, whose content is served.
+
+    The shard is unknown until it is compared, changed or accepted, and the other shards keep their checksums.
+    """
     path, edited = saved_then_changed(tmp_path, lambda path, _: os.truncate(path, SIZE - 10), stale=stale)
     started = os.stat(path).st_mtime_ns + 1
 
@@ -376,7 +381,7 @@ def test_edited_while_no_sheep_ran(tmp_path, stale):
 @pytest.mark.parametrize("when", ["unchanged", "after the start"])
 @pytest.mark.parametrize("stale", [False, True])
 def test_changed_by_the_disk(tmp_path, when, stale):
-    """The same time of the last change, or one after our start: nobody did that on purpose."""
+    """A change with the same modification time, or with one after the start, counts as corruption."""
     later = 2_000_000_000_000_000_000
 
     def change(path, before):
@@ -391,7 +396,7 @@ def test_changed_by_the_disk(tmp_path, when, stale):
 
 
 def test_time_of_the_last_change(tmp_path):
-    """What we write ourselves, also in pieces, set aside and brought back, is known to the next process."""
+    """The next process knows the checksums of shards that the node has written, marked stale and revived."""
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
     rest(store)

@@ -26,7 +26,7 @@ def as_released(base):
 
 
 def released_sheep_ran(base, generation="generation"):
-    """A sheep of 0.1.0 writes the state anew when it starts, with what it knows."""
+    """Release 0.1.0 rewrites the state file when it starts, with only the fields that it knows."""
     path = base / "sums" / "state"
     state = json.loads(path.read_text())
     path.write_text(json.dumps({**{name: state[name] for name in ("durable", "boot", "config", "next")},
@@ -43,7 +43,7 @@ def known(store, key=KEY):
 
 @pytest.fixture
 def old(tmp_path):
-    """A directory with a live copy, a strip and a version that was set aside, all with checksums, as 0.1.0 left it."""
+    """A directory of release 0.1.0 with a replica, an erasure-coded shard and a stale version, all with checksums."""
     store = open_store(tmp_path)
     for key in (KEY, STRIP):
         put(store, key, content(1, SIZE))
@@ -56,7 +56,7 @@ def old(tmp_path):
 
 
 def test_names_have_no_digits_of_objects(tmp_path):
-    """Whoever looks for objects by any part of their ids, below the whole directory, finds no checksums."""
+    """A search of the whole directory for any part of an object id finds no checksum file."""
     store = open_store(tmp_path)
     for key in (KEY, STRIP):
         put(store, key, content(1, SIZE))
@@ -77,7 +77,7 @@ def test_names_differ():
 
 
 def test_released_names_are_found(old):
-    """What 0.1.0 knew of its shards is known, also of those that were set aside."""
+    """The checksums that release 0.1.0 has saved are found, also those of stale versions."""
     store = open_store(old)
 
     assert known(store)
@@ -108,7 +108,7 @@ def test_released_names_are_replaced(old):
 
 
 def test_set_aside_and_back(old):
-    """Checksums with a released name go with their shard when it is set aside, and when it comes back."""
+    """Checksums with a released name follow their shard when it is marked stale, and when it is revived."""
     store = open_store(old)
     store.retire(STRIP, EPOCH)
     assert not store.exists(STRIP)

@@ -140,7 +140,7 @@ def test_write_beside_a_corrupt_byte(store):
 
 
 def test_other_blocks_stay_known(store):
-    """A shard that is written to goes on telling of the blocks that are not."""
+    """A write to a shard keeps the checksums of its other blocks."""
     put(store, KEY, content(1, SIZE))
     rest(store)
     flip(store, KEY, 3 * BLOCK)
@@ -153,7 +153,7 @@ def test_other_blocks_stay_known(store):
 
 
 def test_set_aside_and_back(tmp_path):
-    """Checksums follow a shard to where it is set aside and back; other content there is noticed."""
+    """Checksums follow a shard when it is marked stale and revived, and a corrupt stale version is noticed."""
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
     put(store, STRIP, content(2, SIZE))
@@ -173,14 +173,14 @@ def test_set_aside_and_back(tmp_path):
         store.digest(STRIP, epoch=3)
     store.revive(KEY, 3)
     assert store.verify(KEY, offset_bytes=0, length_bytes=SIZE) == (SIZE, True)
-    store.write(KEY, b"changed", offset_bytes=0, durable=False)  # and through it the version that is set aside
+    store.write(KEY, b"changed", offset_bytes=0, durable=False)  # may change the stale version too
     assert get_stale(store, KEY, 3)[:7] in (b"changed", content(1, 7))
     store.purge_stale()
     assert list((tmp_path / "sums" / "set-aside").iterdir()) == []
 
 
 def test_nothing_is_left_behind(tmp_path, store):
-    """A shard that was removed, or made anew, is not measured by what was there before."""
+    """A shard that was removed or created again is not verified against its former checksums."""
     put(store, KEY, content(1, SIZE))
     rest(store)
     store.remove(KEY)
@@ -326,7 +326,7 @@ def test_reading_beside_writes(store):
 
 @pytest.mark.parametrize("change", ["create", "remove", "retire"])
 def test_reads_while_a_shard_is_replaced(tmp_path, change):
-    """Bytes that were wrong before do not pass for right while the shard is replaced, removed or set aside."""
+    """Corrupt data does not pass as right while the shard is replaced, removed or marked stale."""
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
     flip(store, KEY, 0)
@@ -418,8 +418,7 @@ def test_zeros_that_were_not_stored(tmp_path):
 
 
 def test_what_a_disk_lost_is_noticed(tmp_path, monkeypatch):
-    """After a flush that failed, whoever reads the old bytes is told that they are not what was stored, also after the
-    next start."""
+    """After a failed flush, a read of the old bytes reports corruption, also after the next start."""
     store = open_store(tmp_path)
     put(store, KEY, bytes(SIZE), durable=True)
     old = tmp_path / "old"

@@ -53,7 +53,7 @@ def test_no_file_of_checksums(tmp_path, end):
 
 
 def test_accepted(tmp_path):
-    """Having been compared with other holders' it needs no file either."""
+    """A tombstone that was accepted after a comparison with other replicas needs no file either."""
     store = open_store(tmp_path)
     make(store, DELETED)
 

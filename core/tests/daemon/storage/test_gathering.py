@@ -59,7 +59,7 @@ async def test_one_at_a_time():
 
 
 async def test_without_flushes():
-    """Where nothing is flushed, nobody waits for others."""
+    """If nothing is really flushed, no group waits for further changes."""
     hands = Hands()
     hands.gathering = Gathering(hands._start, hands.batcher, hands, hands.tasks.append, waits=False)
     hands.add(4)
@@ -151,7 +151,7 @@ async def test_urgent_changes():
 
 
 async def test_quick_flushes():
-    """Where a flush takes next to nothing, nobody waits to share it."""
+    """If a flush takes almost no time, no change waits to share it."""
     hands = Hands()
     with hands.batcher:
         hands.add(4)

@@ -98,7 +98,7 @@ def test_durable_changes_survive(machine):
 
 
 def test_group_commit(machine):
-    """Writes that nobody waited for become durable together, with one write to the journal."""
+    """Writes that were not durable by themselves become durable together, with one write to the journal."""
     put(machine.store, KEY, bytes(100_000), durable=True)
     calls = []
     real = JournalFile.append
@@ -220,7 +220,7 @@ def test_concurrent_writers(machine):
 
 
 def test_set_aside(machine):
-    """What was set aside after it was journaled is not brought back to life over what came later."""
+    """A replay does not revive a shard that was marked stale after it was journaled."""
     put(machine.store, KEY, b"old" * 100, durable=True)
     machine.store.retire(KEY, 3)
     machine.store.sync([])
@@ -290,7 +290,7 @@ def test_torn_end(machine, cut):
 
 
 def test_write_error(machine, caplog):
-    """A journal that cannot be written is given up: everything is flushed, the files are gone, work goes on durably."""
+    """If the journal cannot be written, all shards are flushed, its files are removed, and writes stay durable."""
     put(machine.store, KEY, b"a" * 1000, durable=True)
 
     def broken(*_):
@@ -312,7 +312,7 @@ def test_write_error(machine, caplog):
 
 
 def test_disk_fails_while_a_half_is_emptied(tmp_path):
-    """A disk that does not flush is reported to a writer, who can go on once the disk is out; nothing hangs."""
+    """A failed flush is reported to a writer, which can continue once the disk is removed. Nothing hangs."""
     machine = Machine(tmp_path, size=MiB)
     put(machine.store, KEY, bytes(100_000), durable=True)
     refusing = threading.Event()
@@ -414,8 +414,10 @@ def test_disk_fails_during_the_replay(tmp_path):
 
 
 def test_journal_and_disk_fail_together(tmp_path):
-    """A journal that cannot be written is given up only when the disk has taken everything: until then nobody gets an
-    acknowledgement, and its files stay for the next start."""
+    """A journal that cannot be written is given up only after the disk has flushed everything.
+
+    Until then no write is acknowledged, and the files stay for the next start.
+    """
     machine = Machine(tmp_path, size=MiB)
     put(machine.store, KEY, b"a" * 1000, durable=True)
     machine.store.engine.sync([KEY])
@@ -470,7 +472,7 @@ def test_clean_end(tmp_path):
 
 
 def test_skip_and_without(tmp_path, caplog):
-    """``skip`` replays nothing; a start without -j replays what is found all the same."""
+    """``skip`` replays nothing, and a start without -j replays a journal anyway."""
     for options, expected in (({"skip": True}, []), (None, [KEY])):
         machine = Machine(tmp_path)
         put(machine.store, KEY, b"a" * 1000, durable=True)
@@ -576,7 +578,7 @@ def test_journal_of_the_original(tmp_path, end, make):
 
 
 def test_strip_of_the_original(tmp_path):
-    """The original does not note strip numbers: its entry goes to the one strip that the sheep has of the object."""
+    """The original logs no shard index, so its entry goes to the only shard that the node has of the object."""
     store = MemoryStore(OPTIONS, MemoryMedium())
     put(store, ShardKey(9, 2), bytes(2000))
     entry = JournalEntry(JournalKind.STORE, 9, 100, b"strip", checked=False)

@@ -181,7 +181,7 @@ def test_removed(machine):
 
 
 def test_set_aside_and_back(machine):
-    """A version that was set aside has what was logged of it, and what comes in its place has not."""
+    """A stale version has the writes that were logged for it, and the replica that replaces it has not."""
     machine.write(COPY, b"c" * 4096)
     machine.store.retire(COPY, 3)
     machine.create(COPY, b"d")
@@ -298,7 +298,7 @@ def test_disks_of_their_own(tmp_path):
 
 
 def test_scarce_space(tmp_path, monkeypatch):
-    """Where space is scarce no log is made for copies; one that strips have made serves copies as well."""
+    """With little space no log is created for replicas, but they use one that erasure-coded shards have created."""
     monkeypatch.setattr(small_writes, "ROOM_BYTES", 1 << 80)
     machine = Machine(str(tmp_path))
     machine.create(COPY, b"a")

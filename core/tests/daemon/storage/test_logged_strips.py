@@ -1,4 +1,4 @@
-"""The journal of strips: changes of strips survive a crash together with what undoes them, in files of bounded size."""
+"""Changes of erasure-coded shards survive a crash together with their undo records, in a log of bounded size."""
 
 import errno
 import os
@@ -137,7 +137,7 @@ def test_large_change_over_a_small_one(machine):
 
 
 def test_half_of_a_large_change(machine, monkeypatch):
-    """A large change that died before its bytes were flushed is on record, as one that the strip may have in part."""
+    """A large change that was interrupted before its flush has a record that says the shard may have only a part."""
     machine.put(STRIP, b"a" * 300_000)
 
     def dies(*_, **__):
@@ -189,8 +189,10 @@ def test_bounded(machine):
 
 
 def test_much_that_is_under_way(machine):
-    """Old bytes of changes that are not known to be complete, more than a file has room for, make the next file larger:
-    all of them can be taken back after a crash. When they are complete the files have their size again."""
+    """If the undo records of incomplete changes exceed a file, the next file grows, so all can be rolled back.
+
+    When the changes are complete, the files have their usual size again.
+    """
     keys = [ShardKey(data_oid(7, number), 1) for number in range(12)]
     for key in keys:
         machine.put(key, b"a" * 200_000)
@@ -244,7 +246,7 @@ def test_complete_changes_are_forgotten(machine):
 
 
 def test_decisions_survive(machine):
-    """A change that was decided to stay is known to stay; one that was taken back is not on record."""
+    """After a crash, a change that was decided to stay is known to stay, and one that was rolled back has no record."""
     for key in (STRIP, OTHER):
         machine.put(key, b"a" * 1000)
         assert machine.change(1, 0, b"b" * 10, key=key) is None
@@ -261,7 +263,7 @@ def test_decisions_survive(machine):
 
 
 def test_change_before_one_that_was_taken_back(machine):
-    """Of a change that was taken back it is known, also after a crash, that the one before it stays."""
+    """After a rollback, the change before it is known to stay, also after a crash."""
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
     assert machine.change(2, 0, b"c" * 10) is None
@@ -289,7 +291,7 @@ def test_repeated_replay(machine):
 
 @pytest.mark.parametrize("what", ["create", "remove", "retire"])
 def test_nothing_old_comes_back(machine, what):
-    """What was logged of a strip is not replayed over what became of it later."""
+    """Logged changes of a shard are not replayed after it was replaced, removed or marked stale."""
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
     if what == "create":
@@ -312,7 +314,7 @@ def test_nothing_old_comes_back(machine, what):
 
 
 def test_clean_end(machine):
-    """A clean end flushes the strips and leaves no file; without a change there is none at all."""
+    """A clean stop flushes the shards and leaves no file. Without a change, no file is created at all."""
     machine.put(STRIP, b"a" * 1000)
     assert not left_journal(machine.directory, SMALL_WRITES)
     assert machine.change(1, 0, b"b" * 10) is None
@@ -326,7 +328,7 @@ def test_clean_end(machine):
 
 
 def test_damaged_entry(machine):
-    """An entry with a wrong checksum is left out: bytes that were never in the strip do not get into it."""
+    """An entry with a wrong checksum is skipped, so no bytes get into the shard that were never written to it."""
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
     with open(file_paths(machine.directory, SMALL_WRITES)[0], "r+b") as file:
@@ -339,7 +341,7 @@ def test_damaged_entry(machine):
 
 
 def test_failing_disk_and_log(machine, caplog):
-    """A strip that cannot be written is answered with the error; a log that cannot be written is given up."""
+    """A failed write to a shard returns its error, and a log that cannot be written is given up."""
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((0, b"b"),), HOLDERS)
@@ -360,7 +362,7 @@ def test_failing_disk_and_log(machine, caplog):
 
 
 def test_from_one_journal_to_the_other(tmp_path):
-    """What a run with -j left of strips is in the log of a run without, and the other way round."""
+    """The undo records of a run with -j pass to the log of a run without it, and the other way round."""
     machine = Machine(str(tmp_path))
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
@@ -395,7 +397,7 @@ def test_from_one_journal_to_the_other(tmp_path):
 
 
 def test_memory_is_bounded():
-    """Of many large changes only those that may have to be taken back stay in memory."""
+    """Of many large changes, only those that may have to be rolled back stay in memory."""
     memory = StripMemory()
     for count in range(1, 200):
         key = ShardKey(count, 0)

@@ -1,4 +1,4 @@
-"""Files that stay open: nobody can tell them from files that are opened for each request."""
+"""Files that stay open behave exactly like files that are opened for each request."""
 
 import os
 import resource
@@ -241,7 +241,7 @@ def test_write_that_ends_half_way(store):
 
 @pytest.mark.parametrize("meanwhile", [False, True])
 def test_write_after_a_flush_is_watched(store, monkeypatch, meanwhile):
-    """It is flushed in time though nobody asks, also when the flush before came in the middle of the call."""
+    """The write is flushed in time without a request, even if the previous flush came in the middle of the call."""
     if meanwhile:
         real = native.write_cached
         monkeypatch.setattr(native, "write_cached", lambda *words: store.sync([KEY]) or real(*words))

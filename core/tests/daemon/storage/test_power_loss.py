@@ -1,9 +1,9 @@
-"""Power loss: what was acknowledged is there, whatever the disks had in their caches.
+"""Acknowledged writes survive a power loss, whatever the disks had in their caches.
 
-Several data planes write to disks that remember what was flushed (``forgetful_disk``). At some moment an image is taken
-of every disk as a power loss would leave it: what was flushed is there; of the rest each sector is there or not, by
-chance. New data planes start on the images and every place must have its last acknowledged value, or one that was under
-way. With strips, as many disks as there are parity strips are lost at the same moment.
+Several data planes write to disks that remember what was flushed (``forgetful_disk``). At some moment the test takes an
+image of every disk as a power loss would leave it: flushed data is there, and each other sector is there or not, at
+random. New data planes start on the images, and every range must have its last acknowledged value, or one that was in
+flight. With erasure coding, as many disks as there are parity shards are lost at the same moment.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .forgetful_disk import Machines
 
 pytestmark = pytest.mark.anyio
 OBJECTS = 3
-PLACE = 256  # bytes that one writer changes: with strips, half of a stripe
+PLACE = 256  # bytes that one writer changes; with erasure coding, half of a stripe
 PLACES = 16  # per object that the writers use
 LATER_MAX = 60  # values that a writer may have added between the look at what was acknowledged and the image
 COPIES, TWO_ONE, FOUR_TWO = 0, 0x11, 0x22
@@ -45,7 +45,7 @@ def anyio_backend():
 
 @pytest.fixture
 def ports():
-    """The planes on an image listen where the former ones did, so nobody else may get these ports in between."""
+    """The planes on an image listen where the former ones did, so no other process may get these ports in between."""
     with ExitStack() as held:
         yield [held.enter_context(reserve_port()).getsockname()[1] for _ in range(max(NODES.values()))]
 
@@ -177,9 +177,9 @@ async def power_goes(tmp_path, ports, seed, policy, *, images=2, writers=None, *
     ],
 )  # fmt: skip
 async def test_nothing_acknowledged_is_lost(tmp_path, ports, kind, journal, policy):
-    """Writes, creates and removals that were acknowledged before the power went are as they were acknowledged.
+    """Writes, creations and removals that were acknowledged before a power loss survive it.
 
-    Of strips also when P disks are lost with the power: no stripe that was being changed is neither old nor new.
+    With erasure coding, that also holds if P disks are lost too, and each stripe that was changing is old or new.
     """
     assert await power_goes(tmp_path, ports, 1, policy, kind=kind, journal=journal) == []
 
@@ -200,7 +200,7 @@ async def test_large_changes(tmp_path, ports, policy, monkeypatch):
 
 @pytest.mark.slow
 async def test_without_a_log_there_is_the_hole(tmp_path, ports):
-    """What the log of strips is for: without it, a stripe that was being changed is garbage when a disk is lost."""
+    """Without the undo log, a stripe that was being changed is garbage when a disk is lost."""
     wrong = []
     for seed in range(60):  # it shows in most of them, not in each
         base = tmp_path / str(seed)

@@ -140,8 +140,10 @@ STORES = {"plain": (plain, False), "tree": (tree, False), "tree direct": (tree, 
     ],
 )  # fmt: skip
 async def test_nothing_acknowledged_is_lost(tmp_path, monkeypatch, make_store, direct, journal, policy):
-    """Creates, writes and removals that were acknowledged are there after a power loss, at every holder, and nothing
-    that the loss left, old or new, is taken for corrupt."""
+    """Acknowledged creations, writes and removals survive a power loss on every replica node.
+
+    No content that the loss leaves, old or new, counts as corrupt.
+    """
     rng = random.Random(7)
     disks = LossyFiles(tmp_path / "now", monkeypatch, limit=SECTORS * SECTOR)
     machines = Machines(tmp_path / "now", make_store, journal, direct, "before")
@@ -185,7 +187,7 @@ async def test_nothing_acknowledged_is_lost(tmp_path, monkeypatch, make_store, d
         for (oid, sector), value in values.items():
             for content in contents(stores, oid, policy):
                 seen = set(content[sector * SECTOR : (sector + 1) * SECTOR])
-                # Later values may have got through, of a sector in strips perhaps in one strip alone.
+                # Later values may have been stored, with erasure coding perhaps in only one shard of a sector.
                 allowed = {(value + more) % 256 for more in range(LATER_MAX)}
                 assert seen <= allowed, f"{oid:016x} sector {sector} has {seen}, acknowledged was {value}"
         for oid, content in created.items():
@@ -194,7 +196,7 @@ async def test_nothing_acknowledged_is_lost(tmp_path, monkeypatch, make_store, d
 
 
 def contents(stores, oid, policy):
-    """The beginning of the object as each holder has it; of strips once, put together."""
+    """The beginning of the object in each replica, or once as decoded from its erasure-coded shards."""
     parts = {}
     for store in stores:
         for key in store.keys():  # noqa: SIM118

@@ -1,8 +1,8 @@
-"""Whole strips are written beside and change places with the old ones: nothing is lost, whatever a crash leaves.
+"""Whole erasure-coded shards are staged and then exchanged with the old ones. No crash loses data.
 
-A store on real files makes changes by chance, and after some of them an image is taken of what a power loss at that
-moment would leave (``lossy_files``). Started again on the image, it has what was acknowledged, what undoes the last
-change of each strip, and goes on from there.
+A store on real files makes random changes. After some of them, the test takes an image of what a power loss at that
+moment would leave (``lossy_files``). A store that starts on the image has all acknowledged changes, can roll back the
+last change of each shard, and continues from there.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Sheep:
         self.records.pop(key.oid, None)
 
     def change(self, key, count, content, low_water):
-        """All of the strip; whether it was written beside."""
+        """Replaces the whole shard, and returns whether the new content was staged."""
         staged = self.store.stage(key, content, durable=self.synced)
         old = () if staged else ((0, self.get(key)),)
         self._make(key, count, old, () if staged else ((0, content),), low_water, staged)
@@ -113,7 +113,7 @@ def spares(directory):
 
 
 class Story:
-    """What happens to the strips of one sheep, by chance, and what must be there afterwards."""
+    """Makes random changes to the shards of one node, and tracks what they must contain afterwards."""
 
     def __init__(self, sheep, rng):
         self.sheep = sheep
@@ -154,7 +154,7 @@ class Story:
             self.now[key] = data
             self.before.pop(key, None)
             return
-        # What is complete is never taken back.
+        # A complete change is never rolled back.
         for other, (count, _) in list(self.before.items()):
             if count < low_water:
                 del self.before[other]
@@ -175,7 +175,7 @@ def check(sheep, now, before):
 @pytest.mark.parametrize("journal", [False, True], ids=["log", "journal"])
 @pytest.mark.parametrize(("make_store", "seed"), [(plain, 0), (plain, 1), (tree, 2)], ids=["plain", "plain2", "tree"])
 def test_power_loss(tmp_path, monkeypatch, make_store, journal, seed):
-    """After a power loss at any moment, each strip is as it was acknowledged, and its last change can be taken back."""
+    """After a power loss at any moment, each shard is as acknowledged, and its last change can be rolled back."""
     rng = random.Random(seed)
     disks = LossyFiles(tmp_path / "now", monkeypatch, limit=SIZE)
     monkeypatch.setattr(filestore_spares, "RESTING_MAX", 3)
@@ -235,7 +235,7 @@ def sheep(tmp_path):
 
 
 def test_died_between_log_and_exchange(sheep, tmp_path, monkeypatch):
-    """A change that is in the log and not in the strip yet is made by the replay."""
+    """The replay makes a change that is in the log and not yet in the shard."""
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(sheep.files, "exchange", _dies)
         sheep.change(KEYS[0], 1, b"b" * SIZE, 1)
@@ -253,7 +253,7 @@ def _dies(_):
 
 
 def test_died_while_it_was_taken_back(sheep, tmp_path, monkeypatch):
-    """A strip that was on its way back does not count as one that has the change."""
+    """A shard whose rollback was interrupted does not count as one that has the change."""
     sheep.change(KEYS[0], 1, b"b" * SIZE, 1)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(sheep.files, "put_back", lambda *_, **__: _dies(None))
@@ -269,7 +269,7 @@ def test_died_while_it_was_taken_back(sheep, tmp_path, monkeypatch):
 
 
 def test_old_content_is_lost(sheep):
-    """A strip that cannot be taken back, whose old file was removed, is removed: others have what it is made of."""
+    """A shard that cannot be rolled back, because its old file is gone, is removed. The others can rebuild it."""
     sheep.change(KEYS[0], 1, b"b" * SIZE, 1)
     for name in spares(sheep.directory):
         (sheep.directory / "obj" / ".stale" / name).unlink()
@@ -385,7 +385,7 @@ def test_in_place_where_it_must_be(sheep, monkeypatch):
 
 
 def test_replaced_or_gone_meanwhile(sheep):
-    """What was staged for a strip does not replace another one."""
+    """A staged content does not replace a shard that was replaced or removed meanwhile."""
     staged = sheep.store.stage(KEYS[0], b"b" * SIZE, durable=True)
     sheep.put(KEYS[0], b"c" * SIZE)
     with pytest.raises(StoreBusy):
@@ -414,7 +414,7 @@ def test_digest_does_not_pass_to_the_next_content(sheep):
 
 
 class Holder:
-    """Whole strips come to a sheep with ``-n``, whose workers do nothing before they are told to."""
+    """A node with ``-n`` that receives whole shards, and whose workers run only when the test lets them."""
 
     def __init__(self, directory):
         self.sheep = Sheep(directory, plain, synced=False)
@@ -438,7 +438,7 @@ class Holder:
 
 
 def test_exchange_waits_for_nobody(tmp_path):
-    """With ``-n`` it is made and on record at once, and can be taken back after the end of the process."""
+    """With ``-n``, an exchange is made and logged at once, and can be rolled back after the process has ended."""
     holder = Holder(tmp_path)
 
     holder.write(holder.stage(b"b" * SIZE))
@@ -451,7 +451,7 @@ def test_exchange_waits_for_nobody(tmp_path):
 
 
 def test_exchange_does_not_overtake(tmp_path):
-    """What a worker is doing to the strip comes first."""
+    """A change that a worker is making to the shard comes first."""
     holder = Holder(tmp_path)
     seen = []
     holder.shards.run(KEYS[0], lambda: seen.append(holder.sheep.get(KEYS[0])), lambda *_: None)
@@ -465,7 +465,7 @@ def test_exchange_does_not_overtake(tmp_path):
 
 
 def test_exchange_that_fails_at_once(tmp_path):
-    """It is answered with its error, and leaves the strip to others."""
+    """A failed exchange returns its error, and leaves the shard's queue."""
     holder = Holder(tmp_path)
     change = holder.stage(b"b" * SIZE)
     holder.sheep.put(KEYS[0], b"c" * SIZE)

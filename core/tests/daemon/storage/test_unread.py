@@ -1,4 +1,4 @@
-"""Bytes that somebody else compares with their checksums: only where that is as good as comparing them here."""
+"""Another node verifies the data against its checksums only where that is as good as verifying it here."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def test_wrong_bytes_do_not(store):
 
 
 def test_write_before_the_bytes_arrive(store):
-    """Nobody takes a mixture of two versions."""
+    """A mixture of two versions fails the verification."""
     found, summary = store.checksums.unread(KEY, 0, len(DATA))
     first = found.take(BLOCK)
     store.write(KEY, content(2, 2 * BLOCK), offset_bytes=0, durable=False)
