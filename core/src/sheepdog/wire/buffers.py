@@ -1,7 +1,7 @@
-"""Memory that is about to be filled.
+"""Allocates buffers without zeroing them, for callers that fill them at once.
 
-``bytearray(length)`` writes zeros first. For a body of 4 MiB that takes 0.2 ms in each sheep that it comes through, and
-Python has no way to leave it out but its C API.
+``bytearray(length)`` writes zeros first. For a body of 4 MiB that takes 0.2 ms in each sheep that it passes through,
+and only Python's C API can skip it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from typing import Final
 
-SMALL_BYTES_MAX: Final = 32 * 1024  # so much is zeroed sooner than ctypes calls
+SMALL_BYTES_MAX: Final = 32 * 1024  # up to this size, zeroing is faster than the ctypes call
 
 _make = ctypes.pythonapi.PyByteArray_FromStringAndSize
 _make.restype = ctypes.py_object
@@ -17,7 +17,7 @@ _make.argtypes = (ctypes.c_char_p, ctypes.c_ssize_t)
 
 
 def new_buffer(length: int) -> bytearray:
-    """Of any content: whoever asks for it overwrites all of it, before anybody else sees it."""
+    """Returns an uninitialised buffer. The caller must overwrite all of it before any other code reads it."""
     if length <= SMALL_BYTES_MAX:
         return bytearray(length)
     buffer: bytearray = _make(None, length)

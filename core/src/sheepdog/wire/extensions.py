@@ -1,4 +1,4 @@
-"""Opcodes of our own, spoken only between sheep of this project.
+"""The opcodes that this project adds to the classic protocol.
 
 They lie in 0xd0..0xfc, on which the original may crash (see ``client.connection``); 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
@@ -11,29 +11,28 @@ from struct import Struct
 
 OWN_OPCODES = 0xD0  # from here on
 
-COMPARE = 0xE0  # the primary of oid compares all shards of it and repairs those that are wrong (daemon/repair.py)
-# what the holder knows of shard ec_index of oid; with a body: the shard is right if that is its SHA-1
+COMPARE = 0xE0  # the primary of oid compares all its shards and repairs the wrong ones (daemon/scrub/repair.py)
+# Asks a replica node about the integrity of shard ec_index of oid. A body is the SHA-1 that a correct shard has.
 INSPECT = 0xE2
 FORWARD_CREATE = 0xE1  # a gateway asks the object's primary; fields as CREATE_AND_WRITE_OBJ
 FORWARD_WRITE = 0xE3  # as WRITE_OBJ
 FORWARD_REMOVE = 0xE4  # as REMOVE_OBJ
 FORWARD_DECREF = 0xE5  # as DECREF_OBJ (ref variant)
-# bytes become zeros that need no space (daemon/objects/discards.py). With the flag COW a gateway asks the primary of
-# oid, and cow_oid says how many; without it the primary tells a holder of a copy, and the length does
+# Turns bytes into zeros that need no space (daemon/objects/discards.py). With the flag COW, a gateway sends it to the
+# primary of oid, and cow_oid is the length. Without it, the primary sends it to a replica node, and data_length is.
 DISCARD = 0xE6
-# the primary of oid gives every holder the same version; offset 1: shards may differ, 0: some are missing
+# Resync: the primary of oid gives all replica nodes the same version. offset 1: shards may differ; 0: some are missing.
 SETTLE = 0xE7
-# Holder number ec_index wants to put the changes of oid in order itself; cow_oid: its number for that
-# (daemon/objects/leases.py)
+# A gateway asks the primary for the write lease of oid; cow_oid: its number for the lease (daemon/objects/leases.py).
 LEND = 0xF1
-RECALL = 0xF2  # the primary of oid wants to do so again
+RECALL = 0xF2  # the primary of oid revokes the write lease
 LOW_WATER = 0xE8  # tail: every change of the sender with a smaller number is complete
-REPAIR = 0xE9  # the primary of oid brings the copy of its holder number ec_index in line with the majority
+REPAIR = 0xE9  # the primary of oid makes the replica at placement index ec_index match the majority
 
-# see daemon/fencing.py; variant: the node that speaks, and the number of a fence
-HELLO = 0xD4  # the first request of a connection between sheep: who made it
-FENCE = 0xD5  # a gateway asks a primary: whatever others sent to it before now has arrived, or never will
-FENCE_ASK = 0xD6  # a primary asks for a mark over the connection that our requests to it come by
+# See daemon/requests/fencing.py. The variant has the sending node and the number of a fence.
+HELLO = 0xD4  # the first request on a connection between sheep; it names the node that connected
+FENCE = 0xD5  # a gateway asks a primary to wait until all earlier requests of other nodes have arrived, or never can
+FENCE_ASK = 0xD6  # a primary asks a node for a mark on the connection that carries that node's requests to it
 FENCE_MARK = 0xD7  # that mark
 
 # see daemon/requests/probes.py
@@ -42,9 +41,9 @@ PROBE = 0xF3  # answered at once, in any status; the body is padding
 # the cluster in which the receiver serves; the first byte of the variant is 1 if the receiver is excluded itself.
 PROBE_BACK = 0xF4
 
-SCRUB = 0xD3  # asked by dog; variant: what to do (u32) and a rate (u32, MB/s); answer: a CBOR map (daemon/scrub.py)
+SCRUB = 0xD3  # asked by dog; variant: the action (u32) and a rate (u32, MB/s); answer: a CBOR map (daemon/scrub/)
 VOLUME_ORDER = 0xD8  # asked by dog: a CBOR map, so is the answer (daemon/catalog/commands.py)
-VOLUME_USERS = 0xD9  # between sheep; oid: a vid; answer: a CBOR list of who has it open there, as text
+VOLUME_USERS = 0xD9  # between sheep; oid: a vid; answer: a CBOR list of the volume's users on that node, as text
 # asked by dog; body: vids (u32) whose inodes it could not read; answer: a CBOR map (catalog/unavailable_volumes.py)
 VOLUMES_AWAY = 0xDA
 # Asked by dog; variant: VID_RANGE; answer: a VOLUME_HEADER for each volume in it, in any order. Some may be missing, of
@@ -52,14 +51,13 @@ VOLUMES_AWAY = 0xDA
 VOLUME_HEADERS = 0xDB
 VOLUME_HEADERS_HERE = 0xDC  # between sheep; body: vids (u32) whose primary is asked; the same answer
 VID_RANGE = Struct("<II")  # the first and the last vid
-# objects of its own, objects of its ancestors, whose the first one is, the fields of the inode's header
+# The counts of the volume's own and of its inherited objects, the owner of its first object, and its inode header.
 VOLUME_HEADER = Struct("<III572s")
 COUNTS_UNKNOWN = 0xFFFFFFFF  # of a hypervolume, whose map is a tree
-# asked by dog, as DRIVER_STATUS; body: a CBOR list of two servers of the driver, old (null: new is one more) and
-# new, and of bytes that make room for the answer: a CBOR map with ``servers`` or ``error``, in words
+# Asked by dog, as DRIVER_STATUS. The body is a CBOR list of the driver's old server (null to add a server), its new
+# server, and padding that makes room for the answer. The answer is a CBOR map with ``servers`` or an ``error`` text.
 DRIVER_REPLACE = 0xDF
-# the primary of oid tells a holder: its shard is to begin as that of cow_oid (daemon/objects/copying.py, which has the
-# fields)
+# The primary of oid has a replica node create its shard as a copy of that of cow_oid (daemon/objects/copying.py).
 COPY_SHARD = 0xDD
 HEALTH = 0xDE  # asked by dog, of any sheep in any status; answer: a CBOR map (daemon/admin/health.py)
 START_REFUSED = 0xF5  # from a sheep that refuses its directories; body: a CBOR map (daemon/cluster/refusals.py)
@@ -73,33 +71,33 @@ SPACE_VARIANT = Struct("<B3xI")  # a SpaceOrder and its number
 # (daemon/catalog/attachments.py)
 ATTACHMENTS = 0xFB
 CENSUS = 0xFC  # between sheep, in any status; CBOR maps (daemon/census/service.py)
-DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
+DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map (daemon/admin/info.py)
 
-# variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the
-# first object that did not fit, and whether there is one; whether something that belongs there may be missing for other
-# reasons than the last change of members. The original leaves all of it zero, and a sheep of 0.1.0 the last one.
+# The variant of GET_OBJ_LIST between sheep. A request has the first wanted object, and whether a partial list is
+# acceptable. An answer has the first object that did not fit, whether there is such an object, and whether the node may
+# lack objects for other reasons than the last membership change. The original leaves all fields zero, and release 0.1.0
+# the last one.
 OBJECT_PAGE = Struct("<QBB")
 
-# flag of a WRITE_PEER of a strip: the data is zeros that need no space
+# Flag of WRITE_PEER for an erasure-coded shard: the data is zeros that need no space.
 DISCARDS = 0x0800
 
 # Flag of READ_PEER to a node that is not the primary: it answers AGAIN unless its replica is as good as the primary's.
 # Only in thin clusters, because releases up to 1.1.0 would answer from any replica.
 IF_CURRENT = 0x0800
-# Flag of GET_HASH and of READ_PEER for recovery: zeros do not count (daemon/storage/held.py), and are not sent
-# (wire/without_zeros.py). The last u32 of the answer's variant is 1 then. Sheep of 0.1.0 leave it 0, as they answer the
-# question without the flag.
+# Flag of GET_HASH and of READ_PEER for recovery: zeros are neither hashed nor sent (wire/without_zeros.py). The last
+# u32 of the answer's variant is then 1. Release 0.1.0 ignores the flag, and leaves that field 0.
 WITHOUT_ZEROS = 0x1000
 
-# Flag of READ_PEER for recovery, never with that one: who asks compares the bytes with their checksums. Where the last
-# u32 of the answer's variant is not 0, it is the summary of these, and nobody has looked at the bytes.
+# Flag of READ_PEER for recovery, never with WITHOUT_ZEROS: the requesting node verifies the data. If the last u32 of
+# the answer's variant is not 0, it is the summary of the checksums, and the sending node has not verified the data.
 ASKER_COMPARES = 0x2000
 
 # Flag of READ_PEER for recovery, never with the two above: the answer lists the hashes of all blocks
 # (daemon/recovery/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
 # For an erasure-coded shard it lists fingerprints (daemon/recovery/fingerprints.py), and the offset names their field.
 BLOCK_HASHES = 0x4000
-# With that flag: of what is on the disk, even if it is corrupt.
+# Together with BLOCK_HASHES: the node hashes the data that is on its disk, even if it is corrupt.
 AS_STORED = 0x8000
 
 # flag of CREATE_AND_WRITE_PEER: the shard gets all its space, although the cluster is thin
@@ -107,20 +105,20 @@ RESERVES = 0x1000
 # Flag of CREATE_AND_WRITE_PEER: the shard is its stale version of tgt_epoch with the extents of the body
 # (wire/without_zeros.py). Only for a node that has answered with fingerprints.
 PATCHES = 0x2000
-# Flag of CREATE_AND_WRITE_PEER, only in thin clusters: the node answers AGAIN if it has the replica, or if something
-# else is going on with the object (daemon/objects/direct_creations.py).
+# Flag of CREATE_AND_WRITE_PEER, only in thin clusters: the node answers AGAIN if it has the replica, or if another
+# operation on the object is in progress (daemon/objects/direct_creations.py).
 ONLY_NEW = 0x4000
 
-# first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
+# The first byte of the variant of a REPAIR_REPLICA answer, if the replica was already correct when it was checked.
 REPAIR_NEEDLESS = 1
-# answer: the last epoch of which everybody has everything (daemon/recovery/versions.py); body: a CBOR map, the last
-# such epoch of each former member
+# The answer has the last clean epoch (daemon/recovery/versions.py). Its body is a CBOR map with the last clean epoch of
+# each former member.
 RECOVERY_POINT = 0xEA
-STRIP_STATE = 0xEB  # which change of the strip of oid is on record; cow_oid: a change, is it known to be complete?
-STRIP_DECIDE = 0xEC  # the change cow_oid of oid stays (tgt_epoch 1) or is taken back (0)
-STRIP_WRITE = 0xEE  # as WRITE_PEER, several pieces of one strip at once (daemon/striped.py)
-STRIP_HELLO = 0xEF  # changes of strips with the upper half of the number cow_oid will come; tail: as LOW_WATER
-FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must be computed from strips
+STRIP_STATE = 0xEB  # which change of oid has an undo record, and is the change cow_oid known to be complete?
+STRIP_DECIDE = 0xEC  # the change cow_oid of oid is kept (tgt_epoch 1) or rolled back (0)
+STRIP_WRITE = 0xEE  # as WRITE_PEER, for several ranges of one shard at once (daemon/objects/striped.py)
+STRIP_HELLO = 0xEF  # announces shard changes whose sequence numbers share the upper half of cow_oid; tail: as LOW_WATER
+FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must be computed from shards
 
 
 class AttachmentStep(IntEnum):

@@ -1,7 +1,7 @@
 """The 48-byte request and response headers.
 
-Only the common part and the object variant are unpacked at once, because object I/O is what must be quick; the other
-variants (``sheepdog.wire.payloads``) are read from ``Request.variant`` by whoever handles the opcode. Layout:
+Only the common part and the object variant are unpacked at once, because object I/O must be fast. The handler of an
+opcode reads any other variant (``sheepdog.wire.payloads``) from ``Request.variant``. Layout:
 docs/reference/wire-protocol.md#request-header.
 """
 
@@ -158,7 +158,7 @@ class Response:
 
     __slots__ = ("body", "data_length", "epoch", "id", "opcode", "result", "variant")
 
-    flags: ClassVar[int] = FLAG_WRITE  # whatever the header says: the data that it announces follows
+    flags: ClassVar[int] = FLAG_WRITE  # the announced data always follows, whatever the header's flags are
 
     def __init__(
         self,

@@ -2,8 +2,8 @@
 
 A request variant is the 32 bytes at offset 16 of the header, a response variant the 28 bytes at offset 20
 (docs/reference/wire-protocol.md). Each structure is a frozen dataclass with ``pack()`` and ``unpack(buffer)``; padding
-is sent as zero and ignored on receipt. ``unpack`` raises ``ProtocolError`` on what is too short and
-``InvalidParameters`` on a body that is well-framed but makes no sense, so that the server can answer it.
+is sent as zero and ignored on receipt. ``unpack`` raises ``ProtocolError`` if the data is too short, and
+``InvalidParameters`` if a body is well framed but invalid, so that the server can answer it.
 
 Structures that belong to the model (nodes, cluster_info, vdi_state, epoch log, attributes, bitmaps) are in
 ``sheepdog.model``.
@@ -217,7 +217,7 @@ class NodeResponse(_Packed):
 
 @dataclass(frozen=True, slots=True)
 class HashResponse(_Packed):
-    """GET_HASH: a SHA-1; of a sheep that was asked so, without zeros (``extensions.WITHOUT_ZEROS``)."""
+    """GET_HASH: a SHA-1, which leaves out zeros if the node honoured ``extensions.WITHOUT_ZEROS``."""
 
     digest: bytes = bytes(20)
     without_zeros: int = 0

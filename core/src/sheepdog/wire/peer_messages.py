@@ -143,7 +143,7 @@ class Resync(Message):
 
     oid: int
     divergent: bool  # the shards may differ; otherwise some are only missing
-    if_needed: bool = False  # only if the primary knows a reason; older releases take this for ``divergent``
+    if_needed: bool = False  # only if the primary knows a reason; older releases read this as ``divergent``
 
     def header(self, epoch: int, id_: int) -> bytes:
         return _header(self.opcode, epoch, id_, self.oid, offset=2 if self.if_needed else int(self.divergent))
@@ -406,7 +406,7 @@ class CacheFlush(Message):
 
     @staticmethod
     def variant(verifier: int) -> bytes:
-        """Of the response."""
+        """The variant of the response, which carries the verifier."""
         return verifier.to_bytes(8, "little")
 
     @staticmethod

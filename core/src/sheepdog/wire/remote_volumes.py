@@ -1,6 +1,6 @@
-"""OPEN_VOLUME: a client works with volumes through its sheep as a front end inside that sheep does.
+"""OPEN_VOLUME gives a remote client the same access to volumes that a front end inside the sheep has.
 
-Requests use the fields of the object variant for what they need: ``ec_index`` says what is wanted, ``tgt_epoch`` is the
+Requests reuse the fields of the object variant: ``ec_index`` is the action, ``tgt_epoch`` is the
 number of the open volume, ``oid`` an offset in it and ``cow_oid`` a length, both in bytes.
 
 ======= ================================== =======================================================================
@@ -30,19 +30,19 @@ from struct import Struct
 
 OPEN_VOLUME = 0xF0  # the original has no such opcode, and answers INVALID_PARMS
 
-FIELD_BYTES = 256  # of a name, a tag and who opens it, each padded with NUL
+FIELD_BYTES = 256  # of the name, the tag and the user, each padded with NUL
 
 OPENED = Struct("<IIQB")  # number of the open volume, vid, size in bytes, log2 of the object size
 EXTENT = Struct("<QQ")  # bytes, and 1 if they may be data
 
 READ_ONLY = 1
-AS_STORED = 2  # of an encrypted volume the LUKS2 disk that it is, for which the sheep needs no key
+AS_STORED = 2  # opens an encrypted volume as its raw LUKS2 image, for which the sheep needs no key
 
 DATA_BYTES_MAX = 4 << 20  # of one READ or WRITE
 
 
 class Action(IntEnum):
-    """What is wanted of an open volume."""
+    """The operation that an OPEN_VOLUME request asks for."""
 
     OPEN = 1
     READ = 2

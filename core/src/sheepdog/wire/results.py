@@ -74,8 +74,8 @@ class Result(IntEnum):
     GATEWAY_MODE = 0x97, "Targeted node is gateway mode"
     INVALID_VNODES_STRATEGY = 0x98, "Invalid cluster vnodes strategy"
     NO_CHECKPOINT_ENTRY = 0x99
-    NOT_PERMITTED = 0xD0, "The certificate does not permit this"  # ours; only those who have shown a certificate get it
-    # ours; only those get it who open volumes by OPEN_VOLUME
+    NOT_PERMITTED = 0xD0, "The certificate does not permit this"  # ours; sent only to clients with a certificate
+    # ours; sent only to clients that use OPEN_VOLUME
     KEY_MISSING = 0xD1, "VDI is encrypted, and this sheep has no key for it, or only for TLS and its own host"
     # ours; only for changes of volumes that were attached
     NOT_ATTACHED = 0xD2, "VDI is not attached to this host; see 'dog vdi attachments'"
@@ -114,7 +114,7 @@ def error_for(code: int, message: str = "") -> errors.SheepdogError:
     """The error that a result code stands for; its ``result`` is ``code``.
 
     :param code: anything but SUCCESS.
-    :param message: the string of ``describe`` is taken when empty.
+    :param message: defaults to the string of ``describe``.
     """
     text = message or describe(code)
     return _ERRORS[code](text) if code in _ERRORS else errors.RequestError(text, result=int(code))

@@ -1,6 +1,6 @@
 """The body of an answer that leaves out the zeros of an object (``extensions.WITHOUT_ZEROS``).
 
-A head, the place and length of each piece, then their bytes one after the other. What lies between pieces is zeros.
+It has a head, the offset and length of each extent, and then the extents' bytes. The gaps between extents are zeros.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ PIECE_HEAD_BYTES = _PIECE.size
 
 
 class Held(NamedTuple):
-    """What an object holds between some offset and ``rest``.
+    """The non-zero extents of an object, from the requested offset up to ``rest``.
 
-    :param rest: what is held from here on was not looked at; the size of the object where nothing is left.
+    :param rest: the offset at which the sender stopped reading; the size of the object if it reached the end.
     :param pieces: (offset, bytes), ascending.
     """
 
@@ -39,7 +39,7 @@ def pack(held: Held) -> bytes:
 def unpack(body: Buffer) -> Held:
     """The opposite of ``pack``; the pieces are parts of ``body``.
 
-    :raises ProtocolError: it is no such body.
+    :raises ProtocolError: the body is malformed.
     """
     view = memoryview(body)
     if len(view) < _HEAD.size:
