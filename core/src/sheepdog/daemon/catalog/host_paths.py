@@ -119,7 +119,7 @@ class NodePaths:
         return bool(chosen) and chosen[0].node == self._state.me.id
 
     def _own(self, servers: Sequence[Server], remote: Address, local: Address) -> list[Server]:
-        """Those on the host of a client."""
+        """The servers that run on the client's host."""
         address = client_host(remote, local) or self._state.me.id.host
         return [one for one in servers if one.is_on(address)]
 

@@ -32,7 +32,7 @@ class Adoption(Unshare):
 
 
 class Adoptions:
-    """Of one open volume."""
+    """The adoptions of one open volume."""
 
     def __init__(self, control: VdiControl) -> None:
         self._control = control

@@ -55,7 +55,7 @@ class BlockDevice(Device):
 
     @property
     def working(self) -> bool:
-        """Something has begun that goes by the map lease, or may hand it on."""
+        """Whether work is in progress that relies on the map lease, or may release it."""
         return self.writes.need_lease or (self.ended is None and (self.lease.working or self.reloads.working))
 
     def read(self, offset: int, length: int, done: Done) -> None:
@@ -92,7 +92,7 @@ class BlockDevice(Device):
     def _discard_parts(
         self, offset: int, end: int, first: int, last: int
     ) -> Iterator[tuple[type[Part], int, int, Buffer]]:
-        """Objects ``first`` to ``last`` go as a whole."""
+        """Yields the parts of a discard. The objects from ``first`` to before ``last`` are freed whole."""
         for at in range(first, last, SCAN_ENTRIES):
             yield from [PAUSE] * (at > first)
             for index, _ in self.map.allocated(at, min(at + SCAN_ENTRIES, last)):
@@ -125,7 +125,7 @@ class BlockDevice(Device):
                 yield kind, index, start + at, ZEROS[: min(len(ZEROS), count - at)]
 
     def extents(self, offset: int, length: int) -> list[tuple[int, bool]]:
-        """Whatever may hold data counts as allocated."""
+        """The (length, allocated) extents of the range. An extent that may hold data counts as allocated."""
         if not (self.exact and self.serving()):
             return [(length, True)] if length else []
         found: list[tuple[int, bool]] = []
@@ -147,7 +147,7 @@ class BlockDevice(Device):
     def _allocated(self, first: int, last: int) -> Iterable[int]:
         """Indexes from ``first`` to before ``last`` that may hold data, in order."""
         known = (index for index, _ in self.map.allocated(first, last))
-        # Another gateway may have written to an object that is just being named in the map.
+        # Another gateway may already have written to an object whose map entry is still being stored.
         coming = [index for index in self.changing if first <= index < last]
         return sorted({*known, *coming}) if coming else known
 
@@ -160,7 +160,7 @@ class BlockDevice(Device):
             self.io.submit_flush(self.vid, lambda result, _: done(error_of(result), None), client)
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
-        """Whether there is something to do; else ``done`` was called."""
+        """Whether the range is inside the volume. If it is not, this calls ``done`` with an error."""
         if offset < 0 or length < 0 or offset + length > self.size:
             error = InvalidParameters(f"bytes {offset}+{length} of a volume of {self.size} bytes")
             self.refuse("a request", error, done)
@@ -168,7 +168,7 @@ class BlockDevice(Device):
         return True
 
     def refuse(self, request: str, error: Exception, done: Done) -> None:
-        """The request ends with the error before it has begun."""
+        """Fails a request that has not started, and logs the error."""
         self.log_failure(request, error)
         done(error, None)
 

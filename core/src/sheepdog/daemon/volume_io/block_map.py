@@ -29,7 +29,7 @@ MiB = 1024 * 1024
 READ_BYTES = MiB  # of the map for each request when a volume is opened
 
 Stored: TypeAlias = Callable[[Mapping[int, int]], None]
-"""Told the result code of each index that was to change."""
+"""Receives the result code for each index that was to change."""
 
 
 Owners: TypeAlias = "array[int] | dict[int, int]"
@@ -39,7 +39,7 @@ Owners: TypeAlias = "array[int] | dict[int, int]"
 class FlatMap:
     """The map of an ordinary volume: as many u32 entries as its size needs."""
 
-    frees = True  # clearing an entry gives up the object that it named, on the server
+    frees = True  # clearing an entry makes the server drop the reference to the object that it named
 
     def __init__(self, io: ObjectIO, header: InodeHeader, entries: array[int], *, thin: bool) -> None:
         """:param thin: the cluster is thin, so all its nodes understand ``KEEP``."""
@@ -66,7 +66,7 @@ class FlatMap:
         return ((index, owners[index]) for index in range(first, last) if owners[index])
 
     def store(self, changes: Mapping[int, int], done: Stored, client: Client | None = None) -> None:
-        """The entries in the inode are the new ones. One call at a time."""
+        """Writes the changed entries to the inode. Only one call may be in progress at a time."""
         results: dict[int, int] = {}
         groups = list(spans(sorted(changes), self._span_entries))
         left = len(groups)

@@ -12,7 +12,7 @@ from sheepdog.contracts.services import Done
 
 
 class _LockedRange:
-    """Bytes ``begin`` to ``end``, whole blocks, are being changed, or will be."""
+    """The whole cipher blocks from byte ``begin`` to ``end``, which a running or waiting change covers."""
 
     __slots__ = ("begin", "end", "exclusive", "start")
 
@@ -39,9 +39,9 @@ class CipherBlockLocks:
     def change(
         self, begin: int, end: int, done: Done, start: Callable[[Done], None], *, exclusive: bool = False
     ) -> None:
-        """``start(done)`` as soon as nothing conflicts it; ``done`` is to be called when the change is over.
+        """Calls ``start`` once no other change conflicts, with a callback that unlocks the range and calls ``done``.
 
-        :param exclusive: it reads what it does not change, so no other change may overlap it.
+        :param exclusive: the change is a read-modify-write, so no other change may overlap it.
         """
 
         def ended(error: Exception | None, data: object) -> None:

@@ -23,11 +23,11 @@ from sheepdog.model.snapshot_diff import ChangedRange
 from sheepdog.toolkit.volume_info import decode_name
 
 USER = "a management command"
-REST_S_MAX = 0.1  # after each object, so that guests get on
+REST_S_MAX = 0.1  # the longest pause after each object, which lets guests make progress
 
 
 class GatewayContents(VolumeContents):
-    """Through the gateway of this sheep."""
+    """Implements ``VolumeContents`` through the gateway of this sheep."""
 
     def __init__(self, volumes: GatewayVolumes, plain: DecryptedVolumes, changed_blocks: GatewayChangedBlocks) -> None:
         self._volumes = volumes

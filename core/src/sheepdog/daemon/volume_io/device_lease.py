@@ -1,4 +1,4 @@
-"""Gets the map lease for an open volume when a request needs it, and hands it on when another gateway asks."""
+"""Acquires the map lease for an open volume when a request needs it, and releases it when another gateway asks."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from sheepdog.errors import ReadOnlyObject, SheepdogError, VdiNotFound
 
 logger = logging.getLogger(__name__)
 
-LEASE_RETRY_S = 1.0  # between attempts to get the map lease without need, while others may have it
-HOLD_S = 0.05  # the map lease is kept for so long, so that two who write by turns get on
+LEASE_RETRY_S = 1.0  # between attempts to acquire the map lease while no request needs it
+HOLD_S = 0.05  # the map lease is kept this long, so that two gateways that write alternately both make progress
 
 
 class DeviceLease:
@@ -27,7 +27,7 @@ class DeviceLease:
         self._acquiring = False
         self._trying = False
         self._release_wanted = False  # another gateway waits for the lease that we have
-        self._releasing = False  # it gets it as soon as what we have begun has ended
+        self._releasing = False  # the lease is released as soon as the changes in progress have ended
 
     @property
     def working(self) -> bool:
@@ -61,7 +61,7 @@ class DeviceLease:
             self._trying = False
 
     def wait(self, part: Resumable) -> None:
-        """The part starts again when the map is exact here."""
+        """Queues the part, which restarts when this gateway's map is exact."""
         if self._reloads.deferred(part):
             return
         self._device.enqueue(part, self._device.for_lease)
@@ -73,8 +73,8 @@ class DeviceLease:
             self._device.spawn(self._acquire)
 
     async def _acquire(self) -> None:
-        """Gets the map lease, reads it, and starts what waited for that."""
-        error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
+        """Acquires the map lease, reloads the map, and starts the requests that waited for it."""
+        error: Exception | None = SheepdogError("the sheep is stopping")  # reported if this task is cancelled
         try:
             error = await self._reloads.retry(self._acquire_lease)
         finally:
@@ -104,11 +104,11 @@ class DeviceLease:
             while self._acquiring:
                 await anyio.sleep(HOLD_S)
             self._releasing = True
-            device.exact = 0  # what begins now asks for the lease again, behind the others
+            device.exact = 0  # new requests ask for the lease again, and queue behind the other gateways
             await self._writes.drain()
             await device.control.release_map_lease(device.vid)
         finally:
             self._release_wanted = self._releasing = False
         if device.control.map_contended(device.vid):
-            self.wanted()  # a snapshot came between: we have the lease again, for the new number, and others still wait
+            self.wanted()  # after a snapshot we hold the lease of the new vid, and other gateways still wait
         self._acquire_soon()

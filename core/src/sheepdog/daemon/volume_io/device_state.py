@@ -54,26 +54,26 @@ class DeviceState:
         self.control = control
         self.spawn = spawn
         self.vid = vid
-        self.coming = vid  # what is being read, when the volume goes on with another number
+        self.coming = vid  # the vid that is being loaded, when the volume continues under a new one
         self.snapshot = snapshot  # opened as a snapshot; stays one
         self.serving: Callable[[], bool] = always if snapshot else control.serving
         self.now = control.now
         self.locked = False  # by this sheep, where the cluster has locks
         self.ended: Exception | None = None
-        self.exact = 0  # 0, or a number that is another one each time that the map became exact
-        self.generation = 0  # raised whenever everything that is known of the volume becomes void
+        self.exact = 0  # 0 if the map is not exact; otherwise a number that differs each time it becomes exact
+        self.generation = 0  # incremented whenever all cached state of the volume becomes invalid
         self.frozen = True
         self.owners: Owners = UNKNOWN
         self.size = 0
-        self.busy: dict[int, list[Resumable]] = {}  # index -> what waits
-        self.changing: set[int] = set()  # busy indexes whose entries are on their way into the inode
+        self.busy: dict[int, list[Resumable]] = {}  # index -> the requests that wait for it
+        self.changing: set[int] = set()  # busy indexes whose entries are being written to the inode
         self.for_reload: list[Resumable] = []
         self.for_lease: list[Resumable] = []
         self._awaited_since = 0.0
         self._failures = FailureLog(control.now)
 
     def adopt(self, header: InodeHeader, map_: FlatMap | TreeMap) -> None:
-        """Requests go by this header and map from now on."""
+        """Installs the header and the map that requests use from now on."""
         self.header = header
         self.vid = self.coming = header.vdi_id
         self.shift = header.block_size_shift
@@ -110,13 +110,13 @@ class DeviceState:
         return min(self.object_bytes, self.size - (index << self.shift))
 
     def log_failure(self, request: str, error: Exception) -> None:
-        """The log says why the client gets an error."""
+        """Logs why the client gets an error."""
         result = error.result if isinstance(error, SheepdogError) else Result.SYSTEM_ERROR
         self._failures.log(f"volume {self.label}", request, result, str(error))
 
     @property
     def longest_wait_s(self) -> float:
-        """How long the map has been awaited by the requests that wait for it now."""
+        """How long the requests that wait for the map have been waiting."""
         return self.now() - self._awaited_since if self.for_reload or self.for_lease else 0.0
 
     def enqueue(self, part: Resumable, queue: list[Resumable]) -> None:
@@ -127,7 +127,7 @@ class DeviceState:
 
 
 def start_waiting(queue: list[Resumable], error: Exception | None) -> None:
-    """Empties the queue. What waited starts, or gets the error."""
+    """Empties the queue, and resumes each request or fails it with the error."""
     parts = queue.copy()
     queue.clear()
     for part in parts:

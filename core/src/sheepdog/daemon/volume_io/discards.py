@@ -23,7 +23,7 @@ from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.results import Result
 
-SCAN_BYTES = 4096  # read first to see whether anything is left in a shared object, then more and more
+SCAN_BYTES = 4096  # the first read of a scan for data in a shared object; later reads are larger
 SCAN_BYTES_MAX = 1 << 20
 
 
@@ -83,13 +83,13 @@ class PunchHole(Zero):
             self.ended(Result.NO_OBJ)
         else:
             device = self.device
-            if (self.generation, self.vid) == (device.generation, device.vid):  # else the map is being read anew
+            if (self.generation, self.vid) == (device.generation, device.vid):  # otherwise the map is being reloaded
                 device.writes.freed(self.index)
             self.ended(0)
 
 
 class Discard(PunchHole):
-    """Bytes of one object are not needed any more, whatever they read as afterwards."""
+    """Discards bytes of one object. Their content is undefined afterwards."""
 
     __slots__ = ("_reads",)
 
@@ -114,8 +114,11 @@ class Discard(PunchHole):
         self._scan()
 
     def _scan(self) -> None:
-        """Whether anything is left in the object. What it holds was read at most once, from the end: most discards
-        come in ascending order, and do not touch what was found there before the last one."""
+        """Frees the object if no data is left in it.
+
+        The scan reads each byte at most once, starting at the end. Most discards come in ascending order, so only the
+        last one covers the data that the scan has found there.
+        """
         device, index, state = self.device, self.index, (self.vid, self.owner)
         if index in device.busy or not device.exact or (device.vid, device.owners[index]) != state:
             self.done(None, None)  # the write that copies the object replays the recorded discards
@@ -160,7 +163,7 @@ class _FreeEmptied(Free):
 
 
 class _ReplayedDiscard(PunchHole):
-    """As ``PunchHole``, of an object that is busy and stays so."""
+    """A ``PunchHole`` in an object whose index is busy, and stays busy afterwards."""
 
     __slots__ = ()
 
@@ -172,7 +175,7 @@ class _ReplayedDiscard(PunchHole):
 
 
 def replay_discards(part: Write, spans: Sequence[tuple[int, int]]) -> None:
-    """The copy that ``part`` has made is without these bytes, then the part has ended. Errors only cost space."""
+    """Discards these spans in the copy that ``part`` has made, and then ends the part. Errors only cost space."""
     pieces = iter(
         [(at, ZEROS[: min(len(ZEROS), stop - at)]) for begin, stop in spans for at in range(begin, stop, len(ZEROS))]
     )

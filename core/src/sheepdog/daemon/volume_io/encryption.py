@@ -1,7 +1,7 @@
-"""The volumes as front ends are given them: what is stored encrypted is plain here (docs/encryption.md).
+"""Presents encrypted volumes to front ends as plain text (docs/encryption.md).
 
-A volume that is not encrypted goes through as it is; around an encrypted one there is a ``DecryptedVolume``. Everything
-below, down to the disks, sees cipher text.
+An unencrypted volume is passed through unchanged, and an encrypted one is wrapped in a ``DecryptedVolume``. All layers
+below, down to the disks, see cipher text.
 
 The inode records which of the two a volume is, because the guest of a plain volume can write a LUKS2 header. A volume
 without a record, such as one of release 1.1, is judged by its first bytes and gets its record before a guest may write.
@@ -45,11 +45,11 @@ from sheepdog.toolkit.volume_info import encode_name, info_of
 
 logger = logging.getLogger(__name__)
 
-INLINE_BYTES = 256 << 10  # more is encrypted on a worker thread: this much takes about as long as the hand-over
-LOOKS_MAX = 32  # at volumes, at once
+INLINE_BYTES = 256 << 10  # larger requests use a worker thread; this much takes about as long as the thread switch
+LOOKS_MAX = 32  # volumes whose headers a listing reads at once
 EDGE = BLOCK_BYTES - 1
 
-ZeroIt: TypeAlias = Callable[[int, int, Done], None]  # discard or write_zeroes of what is stored
+ZeroIt: TypeAlias = Callable[[int, int, Done], None]  # discard or write_zeroes of the underlying volume
 
 
 class DecryptedVolumes:
@@ -66,7 +66,7 @@ class DecryptedVolumes:
     ) -> None:
         """
         :param refuse: raises ``VdiLocked`` for a volume that is being filled.
-        :param present: the number that a working volume has now, after any snapshots.
+        :param present: returns the current vid of a working volume, after any snapshots.
         """
         self._present = present
         self._volumes = volumes
@@ -82,7 +82,7 @@ class DecryptedVolumes:
         rest = iter(vdis)
 
         async def look() -> None:
-            for vdi in rest:  # shared by all who look
+            for vdi in rest:  # all tasks share this iterator
                 key = vdi.vid, vdi.header.create_time
                 if key in self._seen:
                     seen[key] = self._seen[key]
@@ -108,29 +108,29 @@ class DecryptedVolumes:
         return plain_info(info, header, locked=not self._keys.can_open(header.mark, info.name))
 
     async def header(self, vid: int) -> Header | None:
-        """That of the volume if it is encrypted.
+        """The LUKS2 header of the volume, if it is encrypted.
 
         :raises SheepdogError: it cannot be read.
         """
         return await self.read_luks(await read_header(self._io, vid))
 
     async def settle(self, vid: int) -> bool:
-        """Whether the working volume is encrypted. Its inode records that, so a client may write to a plain one.
+        """Returns whether the working volume is encrypted, and records that in its inode before a client may write.
 
-        :raises SheepdogError: it cannot be read, or its LUKS2 header makes no sense.
+        :raises SheepdogError: it cannot be read, or its LUKS2 header is invalid.
         """
         begin = await self._begin(await read_header(self._io, vid))
         return await self._classify(vid, begin, writable=True) is not None
 
     async def seen(self, info: VolumeInfo) -> VolumeInfo:
-        """A volume as guests see it, by what is stored."""
+        """Converts the description of a stored volume into the one that guests see."""
         return self._info(info, await self.header(info.vid))
 
     async def read_luks(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Header | None:
         """The LUKS2 header of the volume with that inode, if it is encrypted.
 
         :param owner: of the first object, if that is known.
-        :param many: as of most volumes little is read, and a damaged header is taken for none.
+        :param many: for listings: only the mark is read first, so a header with a damaged mark counts as absent.
         """
         begin = await self._begin(header, owner, many=many)
         return await self._classify(header.vdi_id, begin, writable=False) if begin else None
@@ -153,7 +153,7 @@ class DecryptedVolumes:
 
         :param begin: its first bytes, read before this call: if a guest has forged them, the record is there by now.
         :param writable: a guest is about to get the volume, so a missing record is written.
-        :raises InvalidParameters: it is encrypted, and the header is gone or makes no sense.
+        :raises InvalidParameters: it is encrypted, and the header is missing or invalid.
         """
         record = encryption_record(await read_object(self._io, inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES))
         header = None if record == PLAIN else Header.read(begin)
@@ -197,7 +197,7 @@ class DecryptedVolumes:
             raise
 
     async def _header(self, volume: OpenVolume) -> Header | None:
-        """:raises SheepdogError: it is encrypted in a way that is not known here; or that cannot be told."""
+        """:raises SheepdogError: the volume's encryption is unsupported, or cannot be determined."""
         name = volume.info.name
         begin = b""
         try:
@@ -314,10 +314,10 @@ class DecryptedVolume:
     async def aclose(self) -> None:
         await self._volume.aclose()
 
-    # ---- how
+    # ---- helpers
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
-        """Whether the range is; else ``done`` was called."""
+        """Whether the range is inside the volume. If it is not, this calls ``done`` with an error."""
         if offset < 0 or length < 0 or offset + length > self.current_size_bytes():
             done(self._outside(offset, length), None)
             return False
@@ -352,7 +352,7 @@ class DecryptedVolume:
         self._compute(len(data), partial(self._cipher.encrypt, offset, data), encrypted)
 
     def _zero(self, offset: int, length: int, done: Done, zero: ZeroIt) -> None:
-        """Whole blocks are zeros where they are stored. Of others the rest stays, unless it is zeros as well."""
+        """Zeroes whole cipher blocks in the stored volume. A partial one is rewritten unless it becomes all zeros."""
         if not self._inside(offset, length, done):
             return
         end = offset + length
@@ -387,7 +387,7 @@ class DecryptedVolume:
 
 
 def _start_all(starts: Sequence[Callable[[Done], None]], done: Done) -> None:
-    """Starts all, and is done when the last one is, with the first error."""
+    """Starts all operations, and calls ``done`` with the first error, if any, when the last one has ended."""
     if len(starts) == 1:
         starts[0](done)
         return

@@ -30,10 +30,10 @@ class VolumeMaker(Protocol):
     """What the control plane does for hypervolumes."""
 
     async def create_hypervolume(self, name: bytes) -> None:
-        """There is an empty one of that name. :raises VdiExists: there is a volume of that name."""
+        """Creates an empty hypervolume. :raises VdiExists: a volume of that name exists."""
 
     async def delete_volume(self, name: bytes) -> None:
-        """It does not exist any more, even if a client has it open. :raises VdiNotFound: no such name."""
+        """Deletes the volume, even if a client has it open. :raises VdiNotFound: no such name."""
 
     async def open_elsewhere(self, vid: int) -> bool:
         """Whether a client may have it open through another sheep."""
@@ -92,7 +92,7 @@ class GatewayHypervolumes:
         return await self._maker.open_elsewhere(vid)
 
     async def open(self, name: str, *, user: str = "") -> OpenHypervolume:
-        # read-only, because the lock of a volume is for one sheep alone, and this is for many
+        # Read-only, because only one sheep can hold a volume's lock, and many open a hypervolume.
         opened = await self._volumes.open(name, read_only=True, user=user)
         device = opened.shared.device
         if not is_object_store(device.header.is_hypervolume, device.header.vdi_size):
@@ -131,7 +131,7 @@ class OpenHypervolume:
 
         data: Buffer | None = await self._waits.completed(start)
         if outcome[0] == Result.NO_OBJ:
-            self._check()  # its blocks go one by one when the volume is deleted
+            self._check()  # deleting the volume removes its blocks one by one
             return None
         return data
 
@@ -180,7 +180,7 @@ class OpenHypervolume:
             raise
         finally:
             if not ended and client is self._client:
-                # Cancelled: what waits for the cluster must not be done later, when the block may be another client's.
+                # Cancelled: a waiting change must not be applied later, when another client may own the block.
                 client.open = False
                 self._client = VolumeClient(self._device)
 
@@ -202,7 +202,7 @@ class _Hold(Waiting):
 
     def __init__(self, device: BlockDevice) -> None:
         super().__init__(device, _ignore)
-        self.exact = 0  # that of the device when the turn came
+        self.exact = 0  # the device's ``exact`` when the lease was acquired
         self._mark = next(self._marks)
         self._ended = False
 
@@ -216,14 +216,14 @@ class _Hold(Waiting):
             return  # the caller was cancelled
         if device.exact:
             self.exact = device.exact
-            # no await before: the lease is handed on as soon as nothing keeps the device busy
+            # No await before this line: the device may release the lease as soon as it is not busy.
             device.busy[self._mark] = []
             self.done(None, None)
         else:
             device.lease.wait(self)
 
     def end(self) -> None:
-        """The device may hand the lease on; harmless when the turn never came."""
+        """Lets the device release the lease. This is harmless if the lease was never acquired."""
         self._ended = True
         if self._mark in self.device.busy:
             self.device.writes.release(self._mark)
@@ -234,7 +234,7 @@ def _ignore(error: Exception | None, data: Any) -> None:  # Any: as Done has it
 
 
 class HeldBlocks:
-    """The map while it is held."""
+    """The block map of a hypervolume, while this gateway holds its map lease."""
 
     def __init__(self, device: BlockDevice, client: VolumeClient, waits: _Waits, turn: int) -> None:
         self._device = device
@@ -292,7 +292,7 @@ class HeldBlocks:
 
 
 class _Removal:
-    """Blocks that go, so many at a time."""
+    """Removes blocks, at most ``REMOVALS_MAX`` at a time."""
 
     def __init__(self, io: ObjectIO, vid: int, blocks: Collection[int], client: VolumeClient) -> None:
         self._io = io

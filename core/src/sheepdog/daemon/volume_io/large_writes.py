@@ -39,7 +39,7 @@ class LargeWrites:
         self._starting = False
 
     def note_small(self) -> None:
-        """This volume has a small request."""
+        """Counts a small request of this volume."""
         self._small.count += 1
         self._seen += 1
 

@@ -19,7 +19,7 @@ from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.results import Result
 
 ChangeStored: TypeAlias = Callable[[int], None]
-"""Told the result code of one map change; READONLY: it does not count, begin again."""
+"""Receives the result code of one map change. READONLY means that the change is void and must be repeated."""
 
 
 class _Queued(NamedTuple):
@@ -47,7 +47,7 @@ class MapWrites:
         self.overlays = OverlayWrites(self._signal_idle)
         self.storing = False  # a map write is in flight, or waits for creations
         self.touched: dict[int, int] | None = None  # changes stored while the map is read again
-        self.doubts = 0  # failed changes of which only a reload can tell whether they stand
+        self.doubts = 0  # failed changes that may have been applied, which only a reload can show
         self._queued: dict[int, _Queued] = {}
         self._creations = Creations(self._store, device.spawn, device.now)
         self._idle: anyio.Event | None = None
@@ -68,9 +68,9 @@ class MapWrites:
     ) -> None:
         """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``.
 
-        What becomes ready while changes are being stored shares the next write.
+        Changes that are queued while a map write is in flight share the next write.
 
-        :param in_time: whether the change may still be made when its turn has come.
+        :param in_time: whether the change may still be made when it leaves the queue.
         """
         self._queued[index] = _Queued(owner, vid, stored, client, in_time)
         self._device.changing.add(index)
@@ -103,8 +103,8 @@ class MapWrites:
             changes: dict[int, int] = {}
             clients: dict[Client, None] = {}
             for index, (owner, vid, stored, client, in_time) in queued.items():
-                # Once a snapshot is being made nothing may reach the old map: what is freed there would be removed,
-                # though the copy of the map that is made now names it.
+                # No change may reach the old map once a snapshot has begun. An object that is freed there would be
+                # removed, although the new copy of the map refers to it.
                 if vid == device.vid and not device.frozen and in_time():
                     changes[index] = owner
                     clients[client] = None
@@ -128,14 +128,14 @@ class MapWrites:
             self.read_back(vid, index, one)
 
     def read_back(self, vid: int, index: int, done: Callable[[int], None]) -> None:
-        """The flat map in memory gets the inode's entry for a busy index, because a change that failed may stand.
+        """Reads the inode's entry for a busy index into the flat map, because a failed change may have been applied.
 
         If the entry cannot be read, the map is no longer exact.
         """
         device, generation = self._device, self._device.generation
 
         def read(result: int, data: Any) -> None:  # Any: the bytes on success
-            if (generation, vid) == (device.generation, device.vid):  # else the map is being read anew
+            if (generation, vid) == (device.generation, device.vid):  # otherwise the map is being reloaded
                 if result:
                     self._doubt()
                 else:
@@ -151,7 +151,7 @@ class MapWrites:
 
     def _stored(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
         device = self._device
-        # Stored in a volume that is a snapshot by now, it may have come too late for the new number's copy of the map.
+        # If the vid has become a snapshot, the change may have missed the map that was copied to the new vid.
         late = vid != device.vid or device.control.readonly(vid)
         if not late:
             for index, result in results.items():
@@ -172,7 +172,7 @@ class MapWrites:
         self._set_owner(index, 0)
 
     def release(self, index: int) -> None:
-        """The index is not busy any more; what waited for it starts."""
+        """Marks the index as no longer busy, and resumes the requests that waited for it."""
         self._creations.ended(index)
         for part in self._device.busy.pop(index):
             part.resume()

@@ -17,15 +17,15 @@ ChangeDone: TypeAlias = Callable[[int], None]
 class ObjectIO(Protocol):
     """Object requests in callback form. ``done`` is called once, on the loop, perhaps before the method returns.
 
-    The data must not change until ``done`` is called. The gateway retries transient errors, as long as ``client`` is
-    there, if one is given; what arrives here is final.
+    The data must not change until ``done`` is called. The gateway retries transient errors while ``client``, if one is
+    given, is still connected. The result that ``done`` receives is final.
     """
 
     def submit_read(self, oid: int, offset: int, length: int, done: ResultDone) -> None:
         """``done(0, buffer)`` with exactly ``length`` bytes."""
 
     def submit_read_whole(self, oid: int, offset: int, length: int, done: ResultDone) -> None:
-        """As ``submit_read``, and the bytes are those of one moment, also of an erasure-coded object."""
+        """As ``submit_read``, but atomic with respect to writes, even for an erasure-coded object."""
 
     def submit_write(
         self,
@@ -57,13 +57,13 @@ class ObjectIO(Protocol):
         client: Client | None = None,
         unmapped: bool = False,
     ) -> None:
-        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros.
+        """Creates the object with ``data``, surrounded by the bytes of ``cow_oid`` or by zeros.
 
         :param unmapped: the caller has the volume's map lease, and the map names the object only after a success.
         """
 
     def submit_remove(self, oid: int, done: ChangeDone, *, client: Client | None = None) -> None:
-        """The object is gone everywhere; NO_OBJ if no replica had it."""
+        """Removes the object from all its nodes. The result is NO_OBJ if no node had it."""
 
     def submit_discard(
         self,
@@ -76,13 +76,13 @@ class ObjectIO(Protocol):
         policy: int = 0,
         client: Client | None = None,
     ) -> None:
-        """Bytes of an existing object are zeros that need no space.
+        """Turns bytes of an existing object into zeros that need no space.
 
-        NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
+        NO_OBJ means that the object does not exist. If the discard emptied it, the volume now has a hole there.
         """
 
     def submit_fence(self, oid: int, done: ChangeDone, client: Client | None = None) -> None:
-        """Each change of the object that any sheep has sent so far is at all its nodes, or will never be applied."""
+        """Waits until each change of the object sent by any sheep is on all its nodes, or can never be applied."""
 
     def submit_resync(self, oid: int, done: ChangeDone) -> None:
         """As ``submit_fence``, for the changes that have reached the object's primary."""
@@ -91,7 +91,7 @@ class ObjectIO(Protocol):
         """Whether the client's last fence was one of this object, and in this epoch."""
 
     def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
-        """Every acknowledged write to the volume is on stable storage at all replicas."""
+        """Makes every acknowledged write to the volume durable on all replica nodes."""
 
 
 async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes | bytearray | memoryview:

@@ -64,8 +64,10 @@ class Device(DeviceState, ABC):
 
     @abstractmethod
     def replay_discards(self, part: Write) -> bool:
-        """Whether some of the object that the part just copied had been discarded. If so that is given back, and then
-        the part is told that it has ended."""
+        """Replays the recorded discards on the object that the part has just copied, and then ends the part.
+
+        Returns False, and does nothing, if there are none.
+        """
 
 
 class Waiting:
@@ -80,12 +82,15 @@ class Waiting:
         self.arrived = device.now()
 
     def start(self) -> None:
-        """One attempt."""
+        """Makes one attempt."""
         raise AssertionError("a request says how it starts")
 
     def in_time(self) -> bool:
-        """Whether the next step may begin. That of a late change may only if its client is known to be waiting for it:
-        otherwise it could overwrite what that client has written through another sheep since."""
+        """Whether the next step may begin.
+
+        A late change may continue only if its client is known to be waiting for it. Otherwise it could overwrite what
+        that client has since written through another sheep.
+        """
         return self.device.now() - self.arrived < LATE_S or self.client.may_resume()
 
     def resume(self) -> None:
@@ -98,15 +103,15 @@ class Waiting:
             self.fail(client_gone())
 
     def start_part(self, kind: type[Part], index: int, begin: int, data: Buffer, done: Done) -> None:
-        """Starts a further step of this request, which is as late as the request is."""
+        """Starts a further step of this request, which inherits the request's arrival time."""
         part = kind(self.device, index, begin, data, done, self.client)
         part.arrived = self.arrived
         part.resume()
 
     def awaits_map(self) -> bool:
-        """Whether the request has begun to wait, because a hole in the map in memory may be none in the inode.
+        """Queues the request and returns True if a hole in the map in memory may be allocated in the inode.
 
-        A sheep that is cut off loses the map lease before it hears of that.
+        A sheep that is cut off loses the map lease before it learns of the loss.
         """
         device = self.device
         if not device.exact:
@@ -118,7 +123,7 @@ class Waiting:
         return True
 
     def fail(self, error: Exception) -> None:
-        """The client gets the error."""
+        """Logs the error, and passes it to the client."""
         self.device.log_failure(str(self), error)
         self.done(error, None)
 
@@ -153,10 +158,10 @@ class Part(Waiting):
         self.client = client
         self.arrived = device.now()
         self.retries: Retries | None = None
-        self.generation = self.vid = self.owner = 0  # what the last attempt went by
+        self.generation = self.vid = self.owner = 0  # the state that the last attempt used
 
     def failed(self, result: int) -> None:
-        """An attempt ended with an error: either another follows, or the request fails."""
+        """Handles a failed attempt: retries it, or fails the request."""
         device, index, now = self.device, self.index, self.device.now()
         if device.ended is not None:
             self.fail(device.ended)
@@ -179,8 +184,11 @@ class Part(Waiting):
             device.reloads.wait(self, retries.pause_s)
 
     def accept_entry(self) -> None:
-        """The part's own change has failed, and its entry was read back. That does not make the attempt outdated:
-        another one would succeed without storing the entry at the replicas that lack it."""
+        """Accepts the entry that was read back after the part's own map change failed.
+
+        That entry must not make the attempt count as outdated, because another attempt would succeed without storing
+        the entry on the replica nodes that lack it.
+        """
         self.owner = self.device.owners[self.index]
 
     def __str__(self) -> str:
@@ -248,7 +256,7 @@ class Read(Part):
         if result:
             self.failed(result)
         elif self.generation != self.device.generation and self.device.ended is None:
-            self.start()  # it may have waited while this sheep was no member, and gone by the map from before
+            self.start()  # the read may have waited while this sheep was no member, and used an outdated map
         else:
             self.done(None, data)
 
@@ -320,7 +328,7 @@ class Write(Part):
             self._verify()
 
     def _verify(self) -> None:
-        """The write has ended if the inode names the object that it wrote to; else it starts again."""
+        """Completes the write if the inode names the object that it wrote to, and otherwise restarts it."""
         device = self.device
         inode = inode_oid(self.vid)
         if not device.map.frees:
@@ -387,7 +395,7 @@ class Write(Part):
             device.overlay_written(self.index, length)
 
     def ended(self, result: int) -> None:
-        """The index is not busy any more."""
+        """Releases the busy index, and completes the write or handles its failure."""
         self.device.writes.release(self.index)
         if result:
             self.failed(result)
@@ -452,7 +460,7 @@ class ZeroAllocated(Zero):
 
 
 class Free(Part):
-    """The volume has a hole in place of one object."""
+    """Replaces one object of the volume with a hole."""
 
     __slots__ = ()
 
@@ -520,7 +528,7 @@ class ReadAll:
 
 
 STEP_PARTS = 512
-PAUSE: tuple[type[Part], int, int, Buffer] = (Part, -1, 0, b"")  # in place of a part, after some work without one
+PAUSE: tuple[type[Part], int, int, Buffer] = (Part, -1, 0, b"")  # yielded in place of a part, to let the event loop run
 
 
 class Window(Waiting):
@@ -539,7 +547,7 @@ class Window(Waiting):
         done: Done,
         client: Client,
     ) -> None:
-        """:param parts: says, once it starts, what to do to which object."""
+        """:param parts: is called at the start, and yields the class, index, offset and data of each part."""
         super().__init__(device, done, client)
         self._make = parts
         self._parts: Iterator[tuple[type[Part], int, int, Buffer]] | None = None
@@ -549,7 +557,7 @@ class Window(Waiting):
         self._pumping = False
 
     def start(self) -> None:
-        """The first parts are on their way."""
+        """Starts the first parts."""
         self._parts = self._make()
         self._pump()
 

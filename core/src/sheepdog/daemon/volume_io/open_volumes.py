@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 WORKING_S = 0.02  # between checks whether a closed device is still working
 CLEANUP_S = 5.0
 AT_ONCE = 256  # volumes that are listed without a break: 2 ms
-BACKGROUND = "(background work)"  # the user of an open that keeps nobody from deleting the volume
+BACKGROUND = "(background work)"  # the user of an open that does not prevent the volume's deletion
 UNNAMED = "a front end"  # the user of an open that names none
 LOCK_RETRY_S = 0.1
 NVME_PATIENCE_S = 12.0  # behind a limit; hosts wait 30 s, and a write to an encrypted volume may pass it twice
@@ -86,10 +86,10 @@ class GatewayVolumes(VolumeListener):
     ) -> None:
         """
         :param spawn: starts tasks that outlive requests; such a task raises nothing.
-        :param stats: counts what is asked of open volumes, if metrics are on.
+        :param stats: counts the requests to open volumes, if metrics are on.
         :param throttle_of: returns the throttle of the named volume, if it has a limit.
         :param may_write: as ``SheepState.may_write``.
-        :param on_deleted: is told the name of an open working volume that was deleted, or discarded by a rollback.
+        :param on_deleted: receives the name of an open working volume that was deleted, or discarded by a rollback.
         """
         self.stats = stats or Stats()
         self._io = io
@@ -112,7 +112,7 @@ class GatewayVolumes(VolumeListener):
         return await self.describe(await self.listed(), lambda vdi: info_of(vdi.header, vdi.own))
 
     async def listed(self) -> Sequence[ListedVdi]:
-        """Everything that can be opened."""
+        """All volumes and snapshots that can be opened."""
         return [vdi for vdi in await self._control.list_vdis() if not vdi.header.is_deleted]
 
     async def describe(
@@ -123,7 +123,7 @@ class GatewayVolumes(VolumeListener):
         for vdi in vdis:
             found.append(info(vdi))
             if len(found) % AT_ONCE == 0:
-                await anyio.lowlevel.checkpoint()  # others get their turn
+                await anyio.lowlevel.checkpoint()  # lets other tasks run
         return sorted(found, key=lambda info: (info.name, info.snap_id))
 
     async def open(
@@ -150,7 +150,7 @@ class GatewayVolumes(VolumeListener):
                     vid = await self._control.lookup(encoded, b"", 0)
                 device = BlockDevice(self._io, self._control, self.spawn, vid, snapshot=snapshot is not None)
                 throttle = self._throttle_of(encoded) if snapshot is None else None
-                # It must hear what happens while it is read.
+                # Registered before the load, so that it receives the cluster's events meanwhile.
                 opened = self._opened[key] = SharedVolume(device, encoded, key, throttle, self._small)
             volume = OpenVolume(self, opened, read_only, user or UNNAMED)
             try:
@@ -173,7 +173,7 @@ class GatewayVolumes(VolumeListener):
             return volume
 
     async def close(self, volume: OpenVolume) -> None:
-        """The volume is not in use by this opener any more."""
+        """Ends one open of the volume."""
         opened = volume.shared
         async with self._serialized(opened.key):
             if volume in opened.users:
@@ -193,8 +193,11 @@ class GatewayVolumes(VolumeListener):
                 self._forget(opened)
 
     async def _left_later(self, opened: SharedVolume) -> None:
-        """A device that works on is still the one of its volume: another beside it would go by the same right to change
-        the map, and one of the two would hand that on under the other's hands."""
+        """Keeps a closed device registered until its work has ended.
+
+        A second device for the volume would rely on the same map lease, and one could release it while the other uses
+        it.
+        """
         while opened.device.working:
             await anyio.sleep(WORKING_S)
         async with self._serialized(opened.key):
@@ -221,7 +224,7 @@ class GatewayVolumes(VolumeListener):
             opened.device.locked = True
 
     async def _claim(self, opened: SharedVolume) -> None:
-        """The volume is locked for this sheep as soon as the other lock is gone, unless no writable open is left.
+        """Locks the volume for this sheep as soon as the other lock is released, unless no writable open is left.
 
         It does not wait for the first change: before the guest that was migrated here writes something, the target of
         its next migration may open the volume, and would have the lock without needing it.
@@ -265,7 +268,7 @@ class GatewayVolumes(VolumeListener):
             logger.warning("cannot release the lock of vid=%x: %s", vid, error)
 
     async def _acquire_lease(self, vid: int) -> None:
-        """The map lease, if it is free. Without it the volume opens as well."""
+        """Acquires the map lease if it is free. The volume also opens without it."""
         try:
             await self._control.acquire_map_lease(vid, wait=False)
         except SheepdogError as error:
@@ -274,14 +277,14 @@ class GatewayVolumes(VolumeListener):
     async def _release_lease(self, vid: int) -> None:
         devices = list(self._opens_of(vid))
         for opened in devices:
-            opened.device.lease.wanted()  # it was opened, or went on with that number, while this was about to run
+            opened.device.lease.wanted()  # a device was opened, or moved to that vid, before this task ran
         if not devices:
             try:
                 await self._control.release_map_lease(vid)
             except SheepdogError as error:
                 logger.debug("the map lease of vid=%x: %s", vid, error)
 
-    # ---- what the cluster tells
+    # ---- events from the cluster
 
     def _opens_of(self, vid: int) -> Iterator[SharedVolume]:
         return (opened for opened in list(self._opened.values()) if vid in (opened.device.vid, opened.device.coming))
@@ -298,7 +301,7 @@ class GatewayVolumes(VolumeListener):
     def deleted(self, vid: int) -> None:
         for opened in self._opens_of(vid):
             if opened.device.coming != vid:
-                continue  # that is its snapshot by now
+                continue  # that vid is now a snapshot of this volume
             opened.device.reloads.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
             for user in opened.users:
                 user.abandon()
@@ -332,8 +335,11 @@ class GatewayVolumes(VolumeListener):
             self.spawn(self._release_lease, vid)
 
     def epoch_changed(self) -> None:
-        """A sheep may have died after it cleared an entry of a hypervolume's map, and before the object went. Reads of
-        hypervolumes are not checked against the inode, so a gateway without the map lease reloads it."""
+        """Reloads the hypervolumes and the frozen devices whose map is not exact.
+
+        A sheep may have died after it cleared an entry of a hypervolume's map, and before it removed the object. Reads
+        of hypervolumes are not checked against the inode, so a gateway without the map lease must reload the map.
+        """
         for opened in list(self._opened.values()):
             device = opened.device
             if not device.exact and (device.frozen or not device.map.frees):
@@ -355,7 +361,7 @@ class GatewayVolumes(VolumeListener):
         return max((opened.device.longest_wait_s for opened in self._opened.values()), default=0.0)
 
     def users(self, vid: int) -> tuple[str, ...]:
-        """Who has that volume or snapshot open through this sheep, in the order in which they came."""
+        """The users that have that volume or snapshot open through this sheep, in the order of their opens."""
         opens = (one for one in self._opens_of(vid) if one.device.coming == vid)  # not those that follow a snapshot
         return tuple(user.user for opened in opens for user in opened.clients())
 
@@ -416,7 +422,7 @@ class OpenVolume:
         self._client = VolumeClient(shared.device)
 
     def opened(self) -> None:
-        """The device has been read."""
+        """Sets ``info`` after the device has loaded its header."""
         self.info = info_of(self._device.header)
 
     def read(self, offset: int, length: int, done: Done) -> None:

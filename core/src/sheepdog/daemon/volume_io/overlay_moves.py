@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class OverlayMoves:
-    """Of one open volume, which moves one overlay at a time."""
+    """The overlay moves of one open volume, which run one at a time."""
 
     def __init__(self, device: Device) -> None:
         self._device = device

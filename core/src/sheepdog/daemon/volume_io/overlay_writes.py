@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 
 class OverlayWrites:
-    """Of one open volume."""
+    """The overlay writes of one open volume."""
 
     def __init__(self, idle: Callable[[], None]) -> None:
         """:param idle: is called when the last write to an overlay has ended."""

@@ -60,7 +60,7 @@ class Reloads:
         return self._reloading or self._lock.locked()
 
     def deferred(self, part: Resumable) -> bool:
-        """Whether the part got its error, or waits until the volume was looked at."""
+        """Fails the part if the device has ended, or queues it if that is frozen. Returns whether it did either."""
         device = self._device
         if device.ended is not None:
             part.fail(device.ended)
@@ -71,9 +71,9 @@ class Reloads:
         return True
 
     def wait(self, part: Resumable, pause_s: float = 0.0) -> None:
-        """The part starts again after the volume was looked at again.
+        """Queues the part, which restarts after the next reload.
 
-        :param pause_s: before that look, unless one has begun.
+        :param pause_s: the delay before that reload, unless one has already begun.
         """
         device = self._device
         device.enqueue(part, device.for_reload)
@@ -82,7 +82,7 @@ class Reloads:
             device.spawn(self._reload, pause_s)
 
     async def _reload(self, pause_s: float = 0.0) -> None:
-        error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
+        error: Exception | None = SheepdogError("the sheep is stopping")  # reported if this task is cancelled
         try:
             if pause_s:
                 await anyio.sleep(pause_s)
@@ -110,7 +110,7 @@ class Reloads:
         return device.ended
 
     def freeze(self) -> None:
-        """Nothing that is known of the volume holds: it becomes a snapshot, or we were no member for a while."""
+        """Invalidates the volume's cached state, because it becomes a snapshot or this sheep was out of the cluster."""
         device = self._device
         if device.ended is not None or device.snapshot:
             return
@@ -123,12 +123,12 @@ class Reloads:
             device.spawn(self._reload)
 
     def follow(self, vid: int) -> None:
-        """The volume goes on as ``vid`` after a snapshot, which may be deleted before the reload ends."""
+        """The volume continues as ``vid`` after a snapshot, which may be deleted before the reload ends."""
         self._device.coming = vid
         self.freeze()
 
     def end(self, error: Exception) -> None:
-        """The volume is no more. Whatever comes, and what waits, gets the error."""
+        """Ends the device. Waiting requests and all later ones get the error."""
         device = self._device
         if device.ended is not None:
             return
@@ -139,7 +139,7 @@ class Reloads:
         start_waiting(device.for_reload, error)
 
     async def refresh(self) -> None:
-        """Header and map are what the cluster has now, and what was stored through this device meanwhile.
+        """Reloads the header and the map, and merges the changes that this device stored meanwhile.
 
         :raises SheepdogError: the volume cannot be read, and stays frozen if it was; ``VdiNotFound``: it has ended.
         """
@@ -173,13 +173,13 @@ class Reloads:
         self._writes.touched, doubts = {}, self._writes.doubts
         try:
             if lease and lease != device.exact:
-                # The last holder of the lease may have left the cluster in the middle of a map write.
+                # The gateway that last held the lease may have left the cluster during a map write.
                 await resync_object(device.io, inode_oid(vid))
             header = await read_header(device.io, vid)
             map_ = loaded = await load_map(device.io, header, thin=device.control.thin())
             # no await from here on
             if generation != device.generation:
-                return  # something has happened that makes this wrong
+                return  # the device was frozen or ended meanwhile, so this map is outdated
             if vid == device.vid and not device.frozen:
                 map_ = self._merged(map_, self._writes.touched)
         finally:
@@ -199,7 +199,7 @@ class Reloads:
         owners = loaded.owners
         assert isinstance(owners, array), "a flat map is an array"
         if (missing := len(self._device.map.owners) - len(owners)) > 0:
-            owners.frombytes(bytes(4 * missing))  # requests under way were measured by the older, larger size
+            owners.frombytes(bytes(4 * missing))  # requests in flight were checked against the older, larger size
         for index, owner in touched.items():
             owners[index] = owner
         return loaded

@@ -38,7 +38,7 @@ class RemoteOpens:
     def __init__(
         self, volumes: Volumes, stored: Volumes, control: VdiControl, state: SheepState, spawn: Spawn, batcher: Batcher
     ) -> None:
-        """:param stored: the same volumes, of which none is decrypted."""
+        """:param stored: the same volumes, without decryption."""
         self._control = control
         self._state = state
         self._volumes = volumes
@@ -75,7 +75,7 @@ class RemoteOpens:
             connection.reply(request, Result.INVALID_PARMS)
 
     def closed(self, connection: ClientConnection) -> None:
-        """The client has gone."""
+        """Abandons and closes the volumes of a client that has disconnected."""
         for volume in self._opened.pop(connection, {}).values():
             volume.abandon()
             self._spawn(_close, volume)
@@ -164,7 +164,7 @@ async def _close(volume: Volume) -> None:
 
 
 def _names(body: Buffer) -> tuple[str, str, str]:
-    """:raises InvalidParameters: they are not there."""
+    """:raises InvalidParameters: the body is too short for the three names."""
     if len(body) < 3 * FIELD_BYTES:
         raise InvalidParameters("no volume was specified")
     name, tag, user = (

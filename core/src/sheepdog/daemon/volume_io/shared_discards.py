@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-OBJECTS_MAX = 1 << 14  # with notes; the oldest are dropped
+OBJECTS_MAX = 1 << 14  # objects with records; the oldest are dropped
 
 
 class _Noted:
-    """Of one object, as long as the same volume shares it with the same owner."""
+    """The discards in one object. They are valid while the same volume shares it with the same owner."""
 
     __slots__ = ("data_at", "spans", "state")
 
     def __init__(self, state: tuple[int, int]) -> None:
         self.state = state
-        self.spans: list[tuple[int, int]] = []  # in order, apart from each other
-        self.data_at = -1  # where there is something that was not discarded
+        self.spans: list[tuple[int, int]] = []  # sorted and disjoint
+        self.data_at = -1  # the offset of a byte that is known to hold data, or -1
 
 
 class SharedDiscards:
-    """What an open volume has discarded of objects that it shares.
+    """The ranges that an open volume has discarded in shared objects.
 
-    ``state`` is the vid of the volume and the owner of the object; what was noted under another one is void.
+    ``state`` is the vid of the volume and the owner of the object. Records with another state are ignored.
     """
 
     def __init__(self) -> None:
@@ -44,9 +44,9 @@ class SharedDiscards:
             del self._noted[next(iter(self._noted))]
 
     def rest(self, index: int, state: tuple[int, int], size: int) -> tuple[int, int] | None:
-        """Where something may be left in the first ``size`` bytes: the last such range, empty if there is none.
+        """The last range in the first ``size`` bytes that may still hold data. It is empty if there is none.
 
-        ``None``: something certainly is, or nothing is noted of the object.
+        Returns ``None`` if the object is known to hold data, or has no record.
         """
         noted = self._noted.get(index)
         if noted is None or noted.state != state:
@@ -61,7 +61,7 @@ class SharedDiscards:
         return 0, end
 
     def take(self, index: int, state: tuple[int, int], start: int, end: int) -> list[tuple[int, int]]:
-        """What was discarded of the object but for bytes ``start`` to ``end``; nothing is noted of it any more."""
+        """Removes the object's record, and returns its discarded ranges outside the bytes ``start`` to ``end``."""
         noted = self._noted.pop(index, None)
         if noted is None or noted.state != state:
             return []

@@ -3,8 +3,8 @@
 A request that exceeds the limit waits in a queue; all others pass at once. A limit can be changed while guests run, and
 the new one applies to the requests that are waiting.
 
-A request whose client has gone leaves the queue without a charge. A client with a timeout gets its request back before
-that runs out, and the repetition takes the place that the request had.
+A request whose client has gone leaves the queue without a charge. If a client has a timeout, the throttle refuses its
+request before that expires, and the retry gets the same position in the queue.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from sheepdog.wire.header import Request
 
 logger = logging.getLogger(__name__)
 
-SLEEP_S_MAX = 1.0  # then a limit that was changed meanwhile counts
+SLEEP_S_MAX = 1.0  # so that a changed limit takes effect within this time
 AT_ONCE = 64  # requests that begin without a break
 
 
 @dataclass(slots=True)
 class Waits:
-    """``waiting`` requests now; ``delayed`` so far, by so many seconds together."""
+    """The number of requests that are ``waiting`` now, the number ``delayed`` so far, and their total delay."""
 
     waiting: int = 0
     delayed: int = 0
@@ -70,10 +70,10 @@ class _Held(NamedTuple):
 
 
 class Throttle:
-    """Of one volume.
+    """The rate limiter of one volume.
 
-    Each request moves the moment up to which the budget is spent. It may begin while that is less than the burst in the
-    future; so a large one is never refused, and those behind it pay.
+    Each request advances the time up to which the budget is spent. A request may begin while that time is less than the
+    burst ahead. A large request is therefore never refused, and the later ones wait for its cost.
     """
 
     def __init__(self, rate: Rate, now: Callable[[], float], spawn: Spawn, batcher: Batcher) -> None:
@@ -89,7 +89,7 @@ class Throttle:
         self._draining = False
 
     def admit(self, length: int, begin: Callable[[], None], waiter: Waiter | None = None) -> None:
-        """``begin()`` is called, now or when it is time. Those of one volume begin in their order."""
+        """Calls ``begin()`` as soon as the limit allows. The requests of one volume begin in their order."""
         now = self._now()
         if not self._draining and self._early_s(now) <= 0:
             self._spend(now, length)
@@ -114,7 +114,7 @@ class Throttle:
         self.rate = rate
 
     def _early_s(self, now: float) -> float:
-        """The next request comes so much too early."""
+        """How many seconds the next request must wait."""
         return max(self._spent) - self.rate.burst_s - now if self.rate else 0.0
 
     def _spend(self, now: float, length: int) -> None:
@@ -176,7 +176,7 @@ class Throttle:
                 held.begin()
             elif held.waiter is not None:
                 held.waiter.refuse(error)
-        except Exception as failure:  # it costs this request, and not the node
+        except Exception as failure:  # only this request fails, and not the node
             logger.exception("a request that a limit had delayed failed unexpectedly")
             if error is None and held.waiter is not None:
                 held.waiter.refuse(failure)
@@ -184,7 +184,7 @@ class Throttle:
 
 @dataclass(eq=False, repr=False)
 class Throttles:
-    """Of all volumes with a limit.
+    """The throttles of all volumes that have a limit.
 
     :param _changed: called after a limit was set, changed or removed.
     """
@@ -204,7 +204,7 @@ class Throttles:
         return bool(self._throttles)
 
     def of(self, name: bytes) -> Throttle | None:
-        """The one that requests to that volume pass; ``None``: they need none."""
+        """The throttle of that volume, or ``None`` if it has no limit."""
         return self._throttles.get(name)
 
     def _of_object(self, oid: int) -> Throttle | None:
@@ -212,12 +212,14 @@ class Throttles:
         return None if known is None else self._throttles.get(known.name)
 
     def concerns(self, oid: int) -> bool:
-        """Requests for the object are limited."""
+        """Whether requests for the object are limited."""
         return self._of_object(oid) is not None
 
     def hold(self, request: Request, begin: Callable[[], None]) -> None:
-        """``begin()`` is called when a client's request for an object may begin. What a volume shares with its
-        snapshots counts as its own."""
+        """Calls ``begin()`` when a client's request for an object may begin.
+
+        Objects that a volume shares with its snapshots count against the volume's limit.
+        """
         throttle = self._of_object(request.oid)
         if throttle is None:
             begin()
@@ -237,7 +239,7 @@ class Throttles:
                 rate = Rate()  # of a newer release
             throttle = self._throttles.get(name)
             if throttle is not None:
-                throttle.change(rate)  # also one that goes: requests wait in it
+                throttle.change(rate)  # even if the limit is removed, because requests may wait in its queue
             if not rate:
                 self._throttles.pop(name, None)
             elif throttle is None:

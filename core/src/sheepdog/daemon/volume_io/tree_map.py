@@ -30,11 +30,11 @@ FIRST_READ_BYTES = 16 << 10
 _HEAD_BYTES = 8
 
 _Writes: TypeAlias = Iterator[Callable[..., None]]
-"""Each write is called with ``done``. The iterator goes on only after the write has succeeded."""
+"""Each write is called with ``done``. The iterator advances only after the write has succeeded."""
 
 
 class Sparse(dict[int, int]):
-    """Owners by index; what is not in it is a hole."""
+    """Owners by index. A missing index is a hole."""
 
     def __missing__(self, index: int) -> int:
         return 0
@@ -54,7 +54,7 @@ class TreeMap:
         self._root = root
         self._leaves: dict[Oid, BtreeNode] = {}
         self._counter = header.btree_counter
-        self._unsure: set[Oid] = set()  # leaves, and the inode for the root, whose stored node may be another one
+        self._unsure: set[Oid] = set()  # leaves, and the inode for the root, whose stored node may differ from ours
         self.owners: Owners = Sparse()
 
     @classmethod
@@ -92,7 +92,7 @@ class TreeMap:
         return iter(sorted(item for item in owners.items() if first <= item[0] < last and item[1]))
 
     def store(self, changes: Mapping[int, int], done: Stored, client: Client | None = None) -> None:
-        """The tree names the new owners. One call at a time."""
+        """Writes the new owners to the tree. Only one call may be in progress at a time."""
         self._write_next(self._writes(changes), lambda result: done(dict.fromkeys(changes, result)), client, 0)
 
     def _write_next(
@@ -158,14 +158,14 @@ class TreeMap:
             yield from self._create({first: lower}, self._counter + 1)
             self._leaves[second] = upper
             self._unsure.add(second)
-        # From here on the new shape counts, whatever becomes of the writes: each later store begins with the root.
+        # The new shape is in force from here, even if the writes fail, because each later store writes the root first.
         self._root = root.put(slot, lower.index_at(len(lower) - 1), first, replace=False)
         self._unsure.add(self._inode)
         yield from self._replace(self._inode, MAP_OFFSET, self._root, self._root)
         yield from self._replace(second, 0, upper, upper)
 
     def _create(self, leaves: Mapping[Oid, BtreeNode], counter: int) -> _Writes:
-        """The new leaves exist, and the stored counter is past them."""
+        """Creates the new leaves, and advances the stored counter past them."""
         if leaves:
             for oid, leaf in leaves.items():
                 yield partial(self._io.submit_create, oid, 0, leaf.pack())
