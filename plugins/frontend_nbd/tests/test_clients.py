@@ -247,7 +247,7 @@ def test_connections_are_bounded(serve, volumes):
 
 
 def test_no_server_is_a_transport_error(tmp_path):
-    """Nobody there is a TransportError; a server of something else a ProtocolError is not waited for."""
+    """Connecting to a missing socket or to an invalid address raises a TransportError."""
     with pytest.raises(TransportError):
         NbdClient.connect(f"unix:{tmp_path}/nobody")
     with pytest.raises(TransportError):

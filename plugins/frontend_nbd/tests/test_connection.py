@@ -114,7 +114,7 @@ async def test_info_tells_size_and_abilities(make_wire):
     ],
 )
 async def test_refused_options(make_wire, code, data, kind):
-    """What cannot be is refused with its own error, and the client may go on."""
+    """An invalid option is refused with its specific error, and the client may continue."""
     wire = make_wire()
     wire.feed(b"\0\0\0\3")
 
@@ -127,7 +127,7 @@ async def test_refused_options(make_wire, code, data, kind):
 
 
 async def test_locked_volume_is_refused_by_policy(make_wire, volumes):
-    """GO on a volume that another sheep holds is ERR_POLICY with the reason."""
+    """GO for a volume that another sheep has locked gets ERR_POLICY with the reason."""
 
     async def locked(name, **options):
         raise VdiLocked("VDI is already locked")
@@ -328,7 +328,7 @@ async def test_errors_have_numbers(make_wire, volumes, error, errno):
     ],
 )
 async def test_requests_that_make_no_sense(make_wire, command, offset, length, flags, errno):
-    """They are refused with the right number, and the connection goes on."""
+    """Invalid requests are refused with the right error number, and the connection stays usable."""
     wire = make_wire()
     await wire.go()
 

@@ -130,7 +130,7 @@ async def test_half_closed_while_negotiating(make_wire, volumes):
 
 
 async def test_lost_connection_ends_when_requests_have_ended(make_wire, volumes):
-    """The end is told once, after the last request came back, so the volume is not closed under it."""
+    """The connection reports its end once, after its last request, so the volume is not closed while in use."""
     wire = make_wire()
     await wire.go()
     volumes.hold()

@@ -1,4 +1,4 @@
-"""Taking apart what clients send, whatever it is and however it is cut."""
+"""The decoder handles any bytes from a client, however the network splits them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole connection under whatever clients say: it never raises, and every answer is one."""
+"""Fuzzes a whole connection: it never raises, and every reply is well formed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The front end by the checks that every front end passes."""
+"""Runs the front end test kit against the NBD server."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ async def test_a_client_that_leaves_is_not_awaited(make_wire, volumes):
 
 
 async def test_a_client_that_could_not_return_stays(make_wire, volumes, impatient, monkeypatch):
-    """Its requests go on in order, and a later one tries again."""
+    """A client that could not reconnect is served in order, and a later request triggers another attempt."""
 
     async def refuse(*arguments, **options):
         raise KeyMissing("no key")

@@ -151,7 +151,7 @@ def test_server_without_tls_refuses_starttls(serve, volumes, certificates):
 
 
 def test_bytes_slipped_in_before_the_handshake(serve, volumes, certificates):
-    """Options sent in one packet with STARTTLS could be anybody's: the connection ends."""
+    """Options sent in one packet with STARTTLS may have been injected, so the server disconnects."""
     address = serve(volumes, options(certificates))
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), 10) as sock:
@@ -169,7 +169,7 @@ def test_bytes_slipped_in_before_the_handshake(serve, volumes, certificates):
 
 
 def test_garbage_instead_of_a_handshake(serve, volumes, certificates):
-    """A client that talks nonsense after STARTTLS loses its connection, nobody else does."""
+    """A client that sends garbage after STARTTLS is disconnected, and other clients are unaffected."""
     address = serve(volumes, options(certificates))
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), 10) as sock:

@@ -9,9 +9,9 @@ SHEEPDOG_API = (1, 2)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """An NBD server; ``options`` as docs/reference/nbd-server.md tells.
+    """Creates an NBD server. docs/reference/nbd-server.md describes ``options``.
 
-    :raises ConfigError: the options make no sense.
+    :raises ConfigError: the options are invalid.
     """
     # Imported late: listing plugins must not pay for a server.
     from sheepdog_frontend_nbd.options import parse

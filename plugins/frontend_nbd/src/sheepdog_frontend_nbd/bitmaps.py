@@ -1,4 +1,4 @@
-"""Dirty bitmaps: on the export of a snapshot, ``qemu:dirty-bitmap:NAME`` tells where it differs from snapshot NAME.
+"""Dirty bitmaps: on the export of a snapshot, ``qemu:dirty-bitmap:NAME`` shows where it differs from snapshot NAME.
 
 The context and its one flag are those of QEMU's NBD server (docs/interop/nbd in QEMU), so backup tools that read
 QEMU's bitmaps can read these.

@@ -1,12 +1,12 @@
 """One client: a receiver on a channel that answers requests to completion.
 
-Negotiation may have to wait (a volume is opened, exports are listed), so each option that waits is a task; meanwhile
-nothing more is read. After that a request is checked and handed to the volume with a callback, and the callback queues
-the reply. Replies that are ready when a receive has been worked through leave in one write. Only a request for a dirty
-bitmap is a task.
+An option that must wait, such as one that opens a volume or lists the exports, runs as a task, and the connection reads
+nothing meanwhile. After the negotiation, the connection checks each request and passes it to the volume with a
+callback, which queues the reply. The replies that are ready at the end of a *pass* over the received bytes are sent in
+one write. Only a request for a dirty bitmap is a task.
 
-Bounds: requests in flight, bytes in flight (data of reads and writes) and what the channel has queued. Beyond any of
-them the connection is not read from until there is room again.
+The requests in flight, their bytes (data of reads and writes) and the channel's send queue are bounded. While any of
+them is at its limit, the connection stops reading.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ logger = logging.getLogger(__name__)
 REQUESTS_MAX = 256
 INFLIGHT_BYTES_MAX = 64 * MiB
 CLIENT_POLL_S = 0.1
-HOLE_BYTES_MIN = 32 * KiB  # shorter reads are not worth asking whether they are a hole
+HOLE_BYTES_MIN = 32 * KiB  # shorter reads are not worth a check for a hole
 EXTENTS_MAX = 16 * KiB  # descriptors in one block status reply
 _EXTENT_BYTES = 64  # of memory, while its reply is put together
 _OFFSET_DATA = int(ChunkType.OFFSET_DATA)
@@ -71,11 +71,11 @@ _REFUSALS = {  # not ENOTSUP, which a client that asks for fast zeroes expects
     Errno.ENOSPC: "a change beyond the end of the export",
 }
 
-Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: the types of a coroutine that nobody uses
+Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: the coroutine's unused yield and send types
 
 
 def errno_of(error: Exception) -> Errno:
-    """The number that a client is told."""
+    """The NBD error number that the client gets for an error."""
     if isinstance(error, StoreFull):
         return Errno.ENOSPC
     if isinstance(error, ReadOnlyObject | VdiLocked):
@@ -91,7 +91,7 @@ def errno_of(error: Exception) -> Errno:
 
 
 class Negotiates(Protocol):
-    """Who answers what comes before the requests."""
+    """Answers the messages of the negotiation phase."""
 
     zeroes: bool
     spawn: Spawn
@@ -127,14 +127,14 @@ class Connection:
         self._read_only = True
         self._read_flags = FLAG_FUA
         self._out: list[Buffer] = []
-        self._passing = False  # a receive is being worked through
+        self._passing = False  # received bytes are being processed
         self._inflight = 0
         self._inflight_bytes = 0
-        self._negotiating = False  # an option waits for something, or the connection for a sign of its client
+        self._negotiating = False  # an option is waiting, or the connection waits for proof that its client is alive
         self._paused = False
-        self._finished = False  # nothing more comes; closed when all that came has been answered
-        self._farewell = False  # the client said that it is done
-        self._stopping = False  # the sheep ends: what fails now is not answered
+        self._finished = False  # the client has stopped sending; closed when all its requests are answered
+        self._farewell = False  # the client has sent DISC
+        self._stopping = False  # the sheep is stopping, so requests that fail now get no reply
         self._closing = False  # no more requests; closed when those in flight have ended
         self._closed = False
         self._gone = False  # the channel has ended
@@ -153,7 +153,7 @@ class Connection:
 
     def buffer_updated(self, count: int) -> None:
         if self._closing:
-            return  # whatever follows a goodbye or a violation
+            return  # ignores the bytes after DISC or a protocol violation
         self._passing = True
         try:
             self.decoder.received(count)
@@ -162,10 +162,10 @@ class Connection:
         self._end_pass()
 
     def finished(self) -> None:
-        """The client sends nothing more. What it sent is done and answered, if it still listens."""
+        """The client has stopped sending. Its requests are still executed, and answered if it still listens."""
         self._finished = True
         if self.volume is not None:
-            self.volume.stop_waiting()  # whoever was killed ends in the same way as who awaits its answers
+            self.volume.stop_waiting()  # a killed client looks the same as one that awaits its replies
         self._end_pass()
 
     def closed(self, error: Exception | None) -> None:
@@ -174,7 +174,7 @@ class Connection:
         self._gone = self._closing = True
         if self._inflight and self.volume is not None:
             if self._farewell:
-                self.volume.stop_waiting()  # what came before the farewell is done, but not at any later time
+                self.volume.stop_waiting()  # requests before DISC still run, but no longer wait for the cluster
             else:
                 self.volume.abandon()  # the client may send it again through another sheep, and newer writes after it
         self._out.clear()
@@ -204,9 +204,9 @@ class Connection:
             self.channel.close()
 
     def retire(self) -> int:
-        """The channel belongs to somebody else from now on. What was queued has left.
+        """Sends the queued replies, and gives up the channel so that TLS can take it over.
 
-        :return: bytes that were received and not looked at.
+        :return: the number of bytes that were received but not decoded.
         """
         self._flush()
         self.retired = self._gone = self._closing = self._told = True
@@ -220,10 +220,10 @@ class Connection:
         self.finish()
 
     def _unanswered(self, error: Exception) -> bool:
-        """Whether a request failed because the sheep ends. The client gets no answer then: its connection ends.
+        """Whether a request failed because the sheep is stopping. If so, this ends the connection without a reply.
 
-        Who can connect again (QEMU with a reconnect-delay) sends it again. An error would go to the guest, and after
-        ESHUTDOWN QEMU does not even connect again.
+        A client that can reconnect (QEMU with a reconnect-delay) then repeats the request. An error would reach the
+        guest, and after ESHUTDOWN QEMU does not even reconnect.
         """
         errno = errno_of(error)
         if errno != Errno.ESHUTDOWN and not (self._stopping and errno == Errno.EIO):
@@ -232,7 +232,7 @@ class Connection:
         return True
 
     def _end_pass(self) -> None:
-        """Replies leave; then whatever the bounds allow goes on."""
+        """Sends the queued replies, and then decodes more requests as far as the limits allow."""
         decoder = self.decoder
         while True:
             self._passing = False
@@ -267,7 +267,7 @@ class Connection:
             return
 
     async def _await_client(self) -> None:
-        """Unread requests wait for a sign of their client, which may have repeated them through another sheep."""
+        """Delays unread requests until their client proves alive. It may have repeated them through another sheep."""
         try:
             while not self._closing and not self.channel.is_there():
                 await anyio.sleep(CLIENT_POLL_S)
@@ -283,7 +283,7 @@ class Connection:
         )
 
     def _balance(self) -> None:
-        """Something ended outside of a pass."""
+        """Resumes decoding or closing after an event outside a pass."""
         if not self._passing and (self.decoder.blocked or self._closing):
             self._end_pass()
 
@@ -295,7 +295,7 @@ class Connection:
                 self.channel.write(out)
 
     def send(self, data: Buffer) -> None:
-        """``data`` leaves, in order."""
+        """Sends ``data`` after the replies that are already queued."""
         self._out.append(data)
         if not self._passing:
             self._flush()
@@ -314,7 +314,7 @@ class Connection:
         self.decoder.blocked = True
 
     def go_on(self) -> None:
-        """The option that was held up is answered."""
+        """Resumes reading after ``hold``."""
         self._negotiating = False
         self._balance()
         self._tell_ended()
@@ -342,7 +342,7 @@ class Connection:
         self._seen_bytes = self._size_bytes
 
     def resume_held(self) -> None:
-        """The request that was held back starts, and the connection goes on with the old size."""
+        """Starts the request that was held back. The connection continues with the old size."""
         held, self._held = self._held, None
         self._negotiating = False
         if held is not None and not self._closing:
@@ -435,7 +435,7 @@ class Connection:
             self._completed()
 
     def _changed(self, cookie: int, length: int, fua: int, error: Exception | None, _: Any) -> None:  # Any: nothing
-        """A command that answers without data has ended, but for the flush that FUA asks for."""
+        """Completes a command whose reply has no data, after a flush if the command has FUA."""
         if fua and error is None:
             volume = self.volume
             assert volume is not None, "requests follow the choice of an export"
@@ -449,7 +449,7 @@ class Connection:
             self._completed()
 
     def _flushed(self, cookie: int, length: int, fua: bool, error: Exception | None, _: Any) -> None:  # Any: nothing
-        """The node reports lost writes only once. If it tells a write with FUA, the next flush must fail too."""
+        """The node reports lost writes only once. If a write with FUA gets that error, the next flush must fail too."""
         if not fua:
             error, self._loss = error or self._loss, None
         elif isinstance(error, SheepdogError) and error.result == StoreError.result:
@@ -478,7 +478,7 @@ class Connection:
         elif offset + length > self._size_bytes:
             self._refuse_read(cookie, Errno.EINVAL, "beyond the end of the export")
         elif length > protocol.REQUEST_BYTES_MAX:
-            # EOVERFLOW means "not in one piece", which only a client says that forbade pieces.
+            # EOVERFLOW means "too large for one chunk", so it is only for a client that has set DF.
             errno = Errno.EOVERFLOW if flags & protocol.FLAG_DF else Errno.EINVAL
             self._refuse_read(cookie, errno, f"at most {protocol.REQUEST_BYTES_MAX} bytes at once")
         else:
@@ -553,7 +553,7 @@ class Connection:
         )
 
     def _cache(self, volume: Volume, cookie: int, offset: int, length: int) -> None:
-        """The range, of a long one a part, is read and thrown away: it stays in the page caches of the holders."""
+        """Reads the range, or the start of a long one, to load it into the page caches of the replica nodes."""
         if offset + length > self._size_bytes:
             self._refuse(cookie, Errno.EINVAL)
         else:

@@ -1,12 +1,11 @@
-"""Takes apart what a client sends. No I/O, no idea of volumes; wrong bytes are a ``ProtocolViolation`` and nothing
-else.
+"""Decodes a client's bytes without I/O or knowledge of volumes. Invalid bytes raise only ``ProtocolViolation``.
 
-The decoder owns the receive buffer. Small things (options, requests, payloads up to ``COPY_BYTES_MAX``) are waited
-for in that buffer and handed on when complete; payloads are copied out of it, because they outlive it. A larger
-payload gets a buffer of its own which the following bytes are received into directly. What is larger than we take is
-skipped, and handed on without its data, so that it can be refused like anything else.
+The decoder owns the receive buffer. Small messages (options, requests, payloads up to ``COPY_BYTES_MAX``) collect in
+that buffer, and go to the handler when they are complete. Payloads are copied out, because they outlive the buffer's
+content. A larger payload is received directly into a buffer of its own. The decoder skips data that exceeds the limits,
+and passes the message without it, so that the handler can refuse it in the usual way.
 
-``blocked`` makes it stop between two messages; ``pump`` goes on.
+Setting ``blocked`` stops the decoder between two messages, and ``pump`` resumes it.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ from sheepdog_frontend_nbd.protocol import (
 
 RECEIVE_BYTES = 256 * KiB
 COPY_BYTES_MAX = 64 * KiB
-_ROOM_BYTES = 32 * KiB  # less than this free at the end, and what is left moves to the front
+_ROOM_BYTES = 32 * KiB  # with less free space at the end, the unread bytes move to the front
 _REQUEST_BYTES = REQUEST.size
 
 
 class Handler(Protocol):
-    """Whoever acts on what the client says."""
+    """Receives the decoded messages of a client."""
 
     def client_flags(self, flags: int) -> None:
         """The first thing a client sends."""
@@ -86,11 +85,11 @@ class Decoder:
         self._body_view = self._view
         self._body_end = 0  # bytes of the body that are there
         self._head: tuple[int, int, int, int, int, int] = (0, 0, 0, 0, 0, 0)
-        self._skip_bytes = 0  # of what comes next
+        self._skip_bytes = 0  # incoming bytes that are still to be skipped
         self._skipped: Callable[[], None] = self.pump  # then this is called
 
     def get_buffer(self, size_hint: int = 0) -> memoryview:
-        """Where the next bytes belong."""
+        """The buffer for the next received bytes."""
         if self._body is not None:
             return self._body_view[self._body_end :]
         return self._view[self._end :]
@@ -114,7 +113,7 @@ class Decoder:
         self.pump()
 
     def pump(self) -> None:
-        """Everything complete was handed on, unless ``blocked``.
+        """Passes every complete message to the handler, unless ``blocked`` is set.
 
         :raises ProtocolViolation: as ``received``.
         """
@@ -147,30 +146,30 @@ class Decoder:
         return self._end - self._start
 
     def drop(self) -> None:
-        """What was received is forgotten and nothing more is handed on."""
+        """Discards the received bytes, and passes no more messages to the handler."""
         self.blocked = True
         self._start = self._end = self._skip_bytes = 0
         self._body = None
         self._body_view = self._view
 
     def close(self) -> None:
-        """Nothing is received any more, and no buffer is left.
+        """Stops decoding, and frees the buffers.
 
-        The connection and its parts know each other, so they go when Python next looks for such circles. In a process
-        as large as a sheep that is seldom, and the buffers would wait with them.
+        The connection and its parts form reference cycles, which only the garbage collector frees. It runs seldom in a
+        process as large as a sheep, and the buffers would stay allocated until then.
         """
         self.drop()
         self._buffer = bytearray()
         self._view = self._body_view = memoryview(self._buffer)
 
     def _negotiation(self) -> bool:
-        """One message of the negotiation was handed on; False if it is not complete."""
+        """Passes one negotiation message to the handler. Returns False if the message is incomplete."""
         start, there = self._start, self._end - self._start
         if not self._greeted:
             if there < CLIENT_FLAGS.size:
                 return False
             (flags,) = CLIENT_FLAGS.unpack_from(self._buffer, start)
-            if flags > HandshakeFlag.FIXED_NEWSTYLE | HandshakeFlag.NO_ZEROES:  # ~ of such flags is not what it seems
+            if flags > HandshakeFlag.FIXED_NEWSTYLE | HandshakeFlag.NO_ZEROES:  # ~ of an IntFlag omits unknown bits
                 raise ProtocolViolation(f"client flags 0x{flags:x}")
             self._start += CLIENT_FLAGS.size
             self._greeted = True

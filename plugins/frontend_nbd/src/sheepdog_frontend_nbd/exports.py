@@ -1,8 +1,8 @@
 """Export names: every volume by its name, every snapshot as ``name@tag`` or ``name@id``.
 
-A name that is a volume's is that volume, whatever at signs it has; otherwise what follows the last one names a
-snapshot. A decimal number is a snapshot id first and a tag second, as QEMU reads it. A name that is neither may
-end with ``+reconnect`` (see ``reconnects``).
+An export name that matches a volume means that volume, even if it contains ``@``. Otherwise the part after the last
+``@`` names a snapshot. A decimal number is a snapshot id first and a tag second, as QEMU reads it. A name that matches
+neither may end with ``+reconnect`` (see ``reconnects``).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ RECONNECT = "+reconnect"
 
 
 class OwnVolumes(Volumes):
-    """Those that somebody's certificate lets him use. To him there are no others."""
+    """The volumes that a client's certificate permits. The client cannot see any others."""
 
     def __init__(self, volumes: Volumes, identity: Identity) -> None:
         self._volumes = volumes
@@ -37,7 +37,7 @@ class OwnVolumes(Volumes):
 
 
 def decode(name: bytes) -> str:
-    """An export name as text; bytes that are no UTF-8 survive the way back."""
+    """An export name as text. Bytes that are not valid UTF-8 survive ``encode``."""
     return name.decode("utf-8", "surrogateescape")
 
 
@@ -58,7 +58,7 @@ def snapshot_name(info: VolumeInfo) -> str:
 
 
 def describe(info: VolumeInfo) -> str:
-    """A line for people."""
+    """A human-readable description of an export."""
     size = f"{info.size_bytes} bytes in objects of {info.object_bytes}"
     if info.encrypted:
         size += ", locked: no key here" if info.locked else ", encrypted"

@@ -47,7 +47,7 @@ class Listening:
             )
             try:
                 await self._move(*place)
-            except SheepdogError as error:  # the sheep must go on storing for the cluster
+            except SheepdogError as error:  # the sheep must keep storing data for the cluster
                 logger.error("%s", error)
         return self._listener.addresses if self._listener is not None else ()
 

@@ -1,7 +1,7 @@
 """The first part of a connection: options, until an export is chosen.
 
-What can be answered at once is; what must ask the cluster is a task that ``spawn`` starts, while the connection is
-held.
+An option that needs the cluster runs in a task that ``spawn`` starts, and the connection reads nothing meanwhile. All
+other options are answered at once.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ OPTIONS_MAX = 1000  # of one connection
 
 
 def export_flags(*, read_only: bool, structured: bool) -> ExportFlag:
-    """What an export of ours can do.
+    """The transmission flags of an export.
 
     Several connections see one volume in this sheep, and a flush on one covers the others' answered writes.
     """
@@ -70,7 +70,7 @@ def export_flags(*, read_only: bool, structured: bool) -> ExportFlag:
 
 
 def error_reply(error: Exception) -> Reply:
-    """How the refusal of an export is put to a client."""
+    """The error reply for an export that cannot be opened."""
     if isinstance(error, VdiNotFound | TagNotFound | InvalidParameters):
         return Reply.ERR_UNKNOWN
     if isinstance(error, VdiLocked | KeyMissing):
@@ -129,7 +129,7 @@ class Negotiation:
     def option(self, code: int, data: bytes | None) -> None:
         """Answers one option, perhaps later.
 
-        :param data: ``None``: more than we take.
+        :param data: ``None`` if it exceeded ``OPTION_BYTES_MAX``.
         :raises ProtocolViolation: the connection must be closed.
         """
         self._options += 1
@@ -253,8 +253,10 @@ class Negotiation:
         return volume
 
     async def _look(self, name: bytes) -> VolumeInfo:
-        """What there is to say of an export. One that only lacks its key is there, too: clients that list exports ask
-        for each, and give up at the first error."""
+        """Describes an export, even an encrypted one whose key is missing.
+
+        Clients that list exports ask about each one, and give up at the first error.
+        """
         try:
             volume, _ = await self._open(name, look_only=True)
         except KeyMissing:

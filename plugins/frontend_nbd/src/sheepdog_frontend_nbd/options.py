@@ -1,4 +1,4 @@
-"""What the operator writes: ``[host:]port`` or ``unix:PATH``, then settings after commas."""
+"""Parses the server's options: ``[host:]port`` or ``unix:PATH``, then settings after commas."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The Network Block Device protocol as values and bytes; nothing here does I/O.
 
 Numbers and layouts are those of the NBD protocol document (fixed newstyle negotiation, simple and structured replies).
-Everything is in network byte order. What a client sends is taken apart by ``decoder``; this module names the parts and
-makes what a server sends.
+Everything is in network byte order. ``decoder`` parses what a client sends. This module names the fields, and builds
+the server's messages.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Command(IntEnum):
     BLOCK_STATUS = 7
 
 
-# Plain numbers: they are looked at in every request, and a member of an enum costs several times as much.
+# Plain integers, because every request tests them, and an enum member costs several times as much.
 CMD_READ = 0
 CMD_WRITE = 1
 FLAG_FUA = 1
@@ -180,13 +180,13 @@ class ProtocolViolation(Exception):
 
 
 class BadOption(Exception):
-    """The data of an option makes no sense; the client is told so and may go on."""
+    """The data of an option is invalid. The client gets an error reply, and may continue."""
 
     reply = Reply.ERR_INVALID
 
 
 class LargeOption(BadOption):
-    """An option asks for more than we do at once."""
+    """An option exceeds a limit of this server."""
 
     reply = Reply.ERR_TOO_BIG
 
@@ -259,7 +259,7 @@ def _string(data: bytes, at: int) -> tuple[bytes, int]:
 def parse_info(data: bytes) -> tuple[bytes, list[int]]:
     """(export name, kinds of information asked for) of INFO and GO.
 
-    :raises BadOption: not that.
+    :raises BadOption: the data is malformed.
     """
     name, at = _string(data, 0)
     count = int.from_bytes(data[at : at + 2], "big")
@@ -272,7 +272,7 @@ def parse_info(data: bytes) -> tuple[bytes, list[int]]:
 def parse_meta_context(data: bytes) -> tuple[bytes, list[bytes]]:
     """(export name, queries) of LIST_META_CONTEXT and SET_META_CONTEXT.
 
-    :raises BadOption: not that, or too many queries.
+    :raises BadOption: the data is malformed, or has too many queries.
     """
     name, at = _string(data, 0)
     count, at = _number(data, at)

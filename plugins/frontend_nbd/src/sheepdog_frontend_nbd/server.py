@@ -1,4 +1,4 @@
-"""The front end: listens, keeps the clients, and closes everything at the end."""
+"""The NBD front end, which listens, tracks its clients, and closes them all when it stops."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from sheepdog_frontend_nbd.reconnects import Reconnects
 logger = logging.getLogger(__name__)
 
 NEGOTIATION_S = 30.0  # then a client that has not chosen an export is disconnected
-NEGOTIATING_KEPT = 8  # a full server disconnects one of any more than these, to let a new client in
-STOP_S = 1.0  # for requests in flight when the front end ends: the sheep has let end what could
+NEGOTIATING_KEPT = 8  # with more negotiating clients than this, a full server drops one to admit a new client
+STOP_S = 1.0  # for requests in flight when the front end stops; the sheep has already drained those that it could
 
 
 class NbdFrontEnd(FrontEnd):
@@ -125,7 +125,7 @@ class _Server:
     def _start_tls(self, client: _Client, plain: Connection) -> None:
         zeroes = plain.negotiation.zeroes
         if plain.retire():
-            # Whoever is in the middle could have put them there, to be taken for a part of the protected talk.
+            # A man in the middle could have injected these bytes, to pass them off as part of the TLS session.
             logger.info("nbd client %s is disconnected: bytes between STARTTLS and its answer", client.channel.remote)
             client.channel.abort()
             client.receiver = _Nobody(lambda: self.gone(client))
@@ -144,7 +144,7 @@ class _Server:
             client.channel, self._options.tls.context(), protected, server_side=True, failed=failed, policy=self._policy
         )
 
-    def spawn(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:  # Any: types that nobody uses
+    def spawn(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:  # Any: unused yield and send types
         self._group.start_soon(action)
 
     def gone(self, client: _Client) -> None:
@@ -177,7 +177,7 @@ class _Server:
             self._all_gone.set()
 
     async def stop(self) -> None:
-        """Every client is disconnected, its requests answered if that does not take too long, its volume closed."""
+        """Disconnects every client and closes its volume. Requests in flight get a short time to complete."""
         self._all_gone = anyio.Event()
         if not self._clients:
             return
@@ -209,7 +209,7 @@ class _Client:
         self.channel = channel
 
     def take_volume(self) -> Volume | None:
-        """The volume that is open for this client, which is not any more."""
+        """Detaches and returns the client's open volume, which the caller must close."""
         volume, self.connection.volume = self.connection.volume, None
         return volume
 
@@ -247,7 +247,7 @@ class _Nobody:
         return self._view
 
     def buffer_updated(self, count: int) -> None:
-        """Nobody listens."""
+        """Ignores the received bytes."""
 
     def finished(self) -> None:
         """The connection is being closed."""
