@@ -18,7 +18,7 @@ from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.verifying.guest import Guest
 
 HANG_S = 180.0
-PAUSE_S = 0.05  # between the writes of a guest that nobody waits for
+PAUSE_S = 0.05  # between the writes of a guest while the test is not waiting for it
 HURRY_S = 0.25  # of full speed after a wait
 LENGTHS = (1, 1, 8, 8, 8, 16, 128)  # of writes, in blocks
 READ_BLOCKS = 128
@@ -53,12 +53,12 @@ class Link(Protocol):
     breaks: tuple[type[Exception], ...]  # the errors after which the guest reconnects
 
     def reconnect(self) -> bool:
-        """One attempt."""
+        """Makes one attempt, and returns whether it succeeded."""
 
     def write(self, offset: int, data: bytes) -> None: ...
 
     def read(self, offset: int, length: int) -> bytes | None:
-        """None if nobody answers."""
+        """Returns None if the node does not answer."""
 
     def close(self) -> None: ...
 
@@ -142,7 +142,7 @@ class GuestThreads:
             guest.step(stopping)
 
     def abandon(self) -> None:
-        """The guests have stopped. A write that they got no answer to counts as failed."""
+        """Stops the guests. An unanswered write counts as failed."""
         workers, self._workers = self._workers, []
         for worker in workers:
             worker.stopping.set()
@@ -152,12 +152,12 @@ class GuestThreads:
             worker.stop()
 
     def progress(self, writes: int = 5, *, but_of: Sequence[int] = (), timeout_s: float = 90.0) -> None:
-        """Each guest has so many more acknowledged writes, except for those on the nodes ``but_of``."""
+        """Waits for that many more acknowledged writes of each guest, except for those on the nodes ``but_of``."""
         chosen = [guest for guest in self.guests if guest.link.node not in but_of]
         self._wait(chosen, lambda guest: guest.writes, writes, timeout_s)
 
     def answers(self, count: int, *, timeout_s: float = 90.0) -> None:
-        """Each guest has so many more writes that were acknowledged or refused: none is left waiting."""
+        """Waits until each guest has had that many more writes acknowledged or refused, so that none hangs."""
         self._wait(self.guests, lambda guest: guest.writes + len(guest.refused), count, timeout_s)
 
     def _wait(
