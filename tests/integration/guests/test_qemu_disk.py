@@ -18,7 +18,7 @@ from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMa
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
-TEXT = (Path(__file__).parents[2] / "docs/nbd.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs/nbd.md").read_text()
 MiB = 1 << 20
 RESTARTS = 4
 RESIZE, READ = 1, 2  # the numbers of the page's QMP commands

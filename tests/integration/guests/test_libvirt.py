@@ -20,7 +20,7 @@ from sheepdog.testing.processes.server import missing_service
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
-TEXT = (Path(__file__).parents[2] / "docs/libvirt.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs/libvirt.md").read_text()
 NOBODY = 65534
 MiB = 1 << 20
 DISK = "/machine/peripheral/virtio-disk0/virtio-backend"
