@@ -17,10 +17,10 @@ from sheepdog.toolkit import linux
 from . import table
 from .guest_requests import measure
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 REPLICAS, ERASURE_CODE, DATA_DISK = "3 replicas", "code 2:1", "data disk"
-LAYOUTS = [REPLICAS, *(pytest.param(layout, marks=pytest.mark.slow) for layout in (ERASURE_CODE, DATA_DISK))]
+LAYOUTS = [REPLICAS, ERASURE_CODE, DATA_DISK]
 OTHER_FILE_SYSTEM = "/dev/shm"  # the only one that needs no root
 EXTENSIONS = ("daemon.storage._block_sums", "toolkit._open_files", "toolkit._stripes")
 OVERWRITE = ("overwrite 4 KiB", "cached")

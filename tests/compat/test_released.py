@@ -10,18 +10,15 @@ import pytest
 
 from sheepdog.testing.processes.server import missing_service
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PROGRAMS = Path(sys.executable).parent
 NEEDS_ROOT = 77
 RELEASED = Path(__file__).parent / "released"
 ARCHIVES = sorted(f"{path.parent.name}/{path.stem}" for path in RELEASED.glob("*/*.json"))
-QUICK = {"1.3.0/thin-copies-killed"}  # the default cluster of the last release, with records in its write logs
 
 
-@pytest.mark.parametrize(
-    "archive", [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.slow]) for name in ARCHIVES]
-)
+@pytest.mark.parametrize("archive", ARCHIVES)
 def test_released_stores_open(archive: str) -> None:
     """Every volume and snapshot has its content, in clusters that were shut down and in those that were killed."""
     done = subprocess.run(

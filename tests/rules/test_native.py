@@ -36,6 +36,7 @@ def compiler():
         missing_service("no C compiler or no Python headers here (Debian: apt-get install gcc python3-dev)")
 
 
+@pytest.mark.slow
 def test_no_warnings(compiler, tmp_path):
     """Every extension compiles with -Wall -Wextra -Werror."""
     done = build(tmp_path)

@@ -157,6 +157,7 @@ def check_response(request, response) -> int:
     return 1
 
 
+@pytest.mark.slow
 def test_every_frame():
     """All recorded variants and bodies are understood completely; every operation sent is in the opcode table."""
     checked = Counter()

@@ -43,6 +43,7 @@ def vdis(cluster, **wanted):
     return [vdi for vdi in listed if all(vdi[key] == value for key, value in wanted.items())]
 
 
+@pytest.mark.slow
 def test_there_and_back(cluster, tmp_path):
     """Volumes are saved by pattern and label and come back with size, redundancy, labels and holes."""
     place = str(tmp_path / "backups")

@@ -141,6 +141,7 @@ def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
 
 
 @pytest.mark.covering
+@pytest.mark.slow
 def test_everybody_crashes(cluster: SheepCluster) -> None:
     """All sheep are killed at once and come back one after the other: until the last is back the
     cluster waits, then it runs in the epoch it had, with all that was acknowledged."""

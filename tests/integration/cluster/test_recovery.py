@@ -51,6 +51,7 @@ def all_back(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.mark.covering
+@pytest.mark.slow
 def test_leave_write_return(cluster: SheepCluster) -> None:
     """A node that missed writes has them after its return; a snapshot's objects and ledgers move as well."""
     before = pattern(1, 4 * MiB)

@@ -12,7 +12,7 @@ from sheepdog.errors import ConfigError, TransportError, VdiExists, VdiLocked
 from sheepdog.model.identity import Role
 from sheepdog.testing.processes.sheep import reserve_port
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 

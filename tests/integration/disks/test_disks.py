@@ -154,6 +154,7 @@ def test_plugged_disk_gets_its_share_at_once(cluster: SheepCluster) -> None:
     complete(cluster, contents)
 
 
+@pytest.mark.slow
 def test_failing_disks(cluster: SheepCluster) -> None:
     """Disks that vanish, also two at once, are taken out at the next I/O; the node stays and its copies are rebuilt."""
     extra = [disk(cluster, f"disk1{letter}") for letter in "abc"]

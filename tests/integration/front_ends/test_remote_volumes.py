@@ -15,7 +15,7 @@ from sheepdog.errors import ConfigError, TransportError, VdiLocked
 from sheepdog.testing.kits.remote_volumes import RemoteVolumesKit
 from sheepdog.testing.processes.sheep import reserve_port
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 MiB = 1024 * 1024
 
 
@@ -73,7 +73,6 @@ def test_keeps_its_volume_through_a_rename(cluster):
     volumes.close()
 
 
-@pytest.mark.slow
 def test_its_sheep_dies(start_cluster):
     """Requests of all threads go on through the next sheep, and nothing that was answered is lost."""
     cluster = start_cluster(3)
@@ -117,7 +116,6 @@ def test_its_sheep_dies(start_cluster):
     disk.close()
 
 
-@pytest.mark.slow
 def test_who_comes_later(start_cluster, monkeypatch):
     """A sheep that joined since is known when it is needed: here nobody else is left."""
     monkeypatch.setattr(gateways, "LEARN_S", 0.1)

@@ -54,7 +54,8 @@ def kill(cluster: SheepCluster, *indexes: int) -> None:
 # ---- on clusters of their own. These come first, because the shared cluster runs until the module ends.
 
 
-@pytest.mark.parametrize("thin", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["thin", "classic"])
+@pytest.mark.slow
+@pytest.mark.parametrize("thin", [True, False], ids=["thin", "classic"])
 def test_layout(fresh_cluster, thin):
     """A thin cluster stores units of 4 KiB, and a classic one stripes of 512 bytes. Parity replaces a stopped node."""
     cluster = fresh_cluster(3, store="plain", redundancy="2:1", thin=thin)

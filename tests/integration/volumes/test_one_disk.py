@@ -224,10 +224,8 @@ def let_everybody_work(cluster: SheepCluster, seed: int, seconds: float) -> None
             assert f"s {name} " in listed and f" {tag} " in listed, (name, tag, listed)
 
 
-@pytest.mark.parametrize(
-    "times",
-    [pytest.param(1, id="short", marks=pytest.mark.covering), pytest.param(4, id="long", marks=pytest.mark.slow)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("times", [pytest.param(1, id="short", marks=pytest.mark.covering), pytest.param(4, id="long")])
 def test_everybody_sees_one_disk(fresh_cluster: Callable[..., SheepCluster], times: int) -> None:
     """Reads are explained by some order of the writes, snapshots by a moment, and tags are kept."""
     cluster = fresh_cluster(NODES, nbd=True)

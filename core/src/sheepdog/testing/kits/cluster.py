@@ -53,9 +53,9 @@ def once_is_enough(items: list[pytest.Item], directory: Path) -> None:
     items[:] = [
         item
         for item in items
-        if directory not in item.path.parents
+        if getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend") != "trio"
         or not getattr(getattr(item, "function", None), "timing_bound", False)
-        or getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend") != "trio"
+        or directory not in item.path.parents  # last, because it costs the most
     ]
 
 
