@@ -52,14 +52,7 @@ def looks_into(words, folder):
 
 def test_every_test_has_an_environment():
     """Whatever its folder and markers are, a test runs in an environment of CI, in extended, or as a soak."""
-    partial = {
-        "guest",
-        "seeds",
-        "backends",
-        "core-alone",
-        "lowest",
-        "newest",
-    }  # these repeat tests under other conditions
+    partial = {"guest", "seeds", "backends", "core-alone", "lowest", "newest"}  # these repeat tests, or run none
     names = ["tests", "extended", "soak", *IN_CI.keys() - partial]
     commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
     folders = {
