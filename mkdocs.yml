@@ -35,6 +35,7 @@ nav:
       - Troubleshoot: troubleshooting.md
   - Cluster:
       - Size a cluster: sizing.md
+      - Prepare and reinstall hosts: hosts.md
       - Packages: packaging.md
       - Configure a node: sheep.md
       - Cluster drivers: cluster-drivers.md
@@ -98,6 +99,7 @@ nav:
       - On-disk formats: reference/on-disk.md
       - Backup repository format: reference/backup-format.md
       - Plugin hooks, helpers and kits: reference/plugins.md
+      - Module API: reference/modules.md
       - Plugin API: api.md
   - Internals:
       - Architecture: architecture.md
