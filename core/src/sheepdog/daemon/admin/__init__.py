@@ -1,5 +1,5 @@
-"""What operators ask and order: format, shutdown, weights, disks, information.
+"""The operator's commands and queries: format, shutdown, weights, disks and information.
 
-From outside: ``admin.Admin``, ``info.Info`` and ``disks.DiskOperations``, whose methods answer opcodes.
-May use every other room.
+Other packages use ``admin.Admin``, ``info.Info`` and ``disks.DiskOperations``, whose methods answer opcodes. This
+package may use every other one.
 """

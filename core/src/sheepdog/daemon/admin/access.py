@@ -1,7 +1,7 @@
 """ACCESS: revocation, rotation of the cluster's secrets, and the mode of local access.
 
 Revocations and the mode are settings of the cluster, so a sheep that was away learns them when it joins. A revocation
-is never taken back. Secrets never travel through the cluster driver, whose own secret may be the stolen one: dog hands
+is permanent. Secrets never travel through the cluster driver, whose own secret may be the stolen one: dog hands
 them to each member over its authenticated connection.
 
 Requests and answers are CBOR maps, as for VOLUME_ORDER. An answer with ``why`` is a refusal.
@@ -56,7 +56,7 @@ NEEDS_TLS = (
 
 
 class Access:
-    """Keeps the sheep's policy, its file and the cluster's settings in step."""
+    """Keeps the sheep's access policy, its file and the cluster's settings consistent."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class Access:
 
     @property
     def mode(self) -> str:
-        """Of local access; empty for a sheep that lets every host in anyway."""
+        """The mode of local access. It is empty for a sheep that admits every host anyway."""
         return "" if not self._authenticates else SOCKET if self._policy.sockets_only else LOOPBACK
 
     # ---- following the cluster
@@ -134,7 +134,7 @@ class Access:
             self.guard_socket()
 
     def guard_socket(self) -> None:
-        """With local access by socket, the administration socket is the sheep's user's alone, whatever the umask."""
+        """With local access by socket, restricts the administration socket to the sheep's user, whatever the umask."""
         if self._policy.sockets_only:
             with suppress(FileNotFoundError):  # it does not listen yet
                 os.chmod(os.path.join(self._config.base, "sock"), 0o600)
@@ -159,7 +159,7 @@ class Access:
                 self._stored = record
 
     async def _publish(self) -> None:
-        """The cluster knows this sheep's certificate, and what a format has erased from its settings."""
+        """Records this sheep's certificate in the cluster's settings, and restores what a format has erased there."""
         proof, settings = self._transport.proof, self._settings
         assert proof is not None, "only a sheep with a certificate runs this"
         if proof.key in self._policy.revoked:

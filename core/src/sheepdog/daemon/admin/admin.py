@@ -70,7 +70,7 @@ KNOWN_FLAGS = (
 
 @dataclass(eq=False, repr=False)
 class Admin:
-    """Handlers and the steps that they lead to on every member."""
+    """The handlers of these operations, and the steps that every member applies for them."""
 
     _state: SheepState
     _membership: Membership
@@ -102,7 +102,7 @@ class Admin:
         return Response()
 
     async def replace_driver_server(self, request: Request) -> Response:
-        """DRIVER_REPLACE: another server has the place of one of the cluster driver's own, or is one more."""
+        """DRIVER_REPLACE: replaces one of the cluster driver's servers, or adds one."""
         try:
             old, new, *_ = await decode(request)
         except (TypeError, ValueError) as error:
@@ -117,7 +117,7 @@ class Admin:
     # ---- format
 
     async def make_fs(self, request: Request) -> Response:
-        """MAKE_FS: the cluster is new and empty, through whichever gateway one looks."""
+        """MAKE_FS: formats the cluster. When it returns, every gateway sees the new, empty cluster."""
         wanted = ClusterRequest.unpack(request.variant or b"")
         store = unpack_text(request.body)
         thin = bool(wanted.flags & ClusterFlag.THIN)
@@ -131,7 +131,7 @@ class Admin:
         shift = wanted.block_size_shift or BLOCK_SIZE_SHIFT_DEFAULT
         if not BLOCK_SIZE_SHIFT_MIN <= shift <= BLOCK_SIZE_SHIFT_MAX:
             raise InvalidParameters(f"object size 2^{shift}")
-        mode = mode_flag(self._state.mode)  # what dog says of it does not matter, but it must not be the other one
+        mode = mode_flag(self._state.mode)  # dog need not send this flag, but must not send the other mode's
         if wanted.flags & ~int(KNOWN_FLAGS | mode):
             raise InvalidParameters(f"cluster flags 0x{wanted.flags:x}")
         features = FeatureSet(KNOWN if thin else frozenset(), KNOWN)
@@ -158,7 +158,7 @@ class Admin:
             raise RequestError(
                 "some sheep use another vnode mode (fixed or automatic)", result=Result.INVALID_VNODES_STRATEGY
             )
-        state.install(status=ClusterStatus.WAIT)  # no I/O while objects and epochs go
+        state.install(status=ClusterStatus.WAIT)  # no I/O while objects and epochs are erased
         self._sequencer.reset()
         self._vdis.steps.reset()
         state.vdis.clear()
@@ -185,10 +185,10 @@ class Admin:
             raise
         logger.info("formatted: store=%s copies=%d policy=0x%02x", state.store_name, state.copies, state.copy_policy)
 
-    # ---- end
+    # ---- shutdown
 
     async def shutdown(self, request: Request) -> Response:
-        """SHUTDOWN: every sheep ends."""
+        """SHUTDOWN: stops every sheep."""
         if self._before_shutdown is not None:
             await self._before_shutdown()
         await self._sequencer.submit(SHUTDOWN)
@@ -204,7 +204,7 @@ class Admin:
         self._lifecycle.stop(0, "shutdown")
 
     async def kill_node(self, request: Request) -> Response:
-        """KILL_NODE: this sheep ends."""
+        """KILL_NODE: stops this sheep."""
         self._state.install(status=ClusterStatus.KILLED)
         self._lifecycle.stop(0, "killed")
         return Response()
@@ -212,7 +212,7 @@ class Admin:
     # ---- recovery
 
     async def force_recover(self, request: Request) -> Response:
-        """FORCE_RECOVER: a waiting cluster runs with the members that are there."""
+        """FORCE_RECOVER: starts a waiting cluster with the members that are present."""
         self._check_waiting()
         body = pack_nodes(self._membership.epoch_nodes, self._state.mode)
         if request.data_length < len(body):
@@ -243,7 +243,7 @@ class Admin:
         self._backend.recovery.enabled_changed()
 
     async def cleanup(self, request: Request) -> Response:
-        """CLEANUP: stale objects go everywhere."""
+        """CLEANUP: removes the stale objects on all nodes."""
         await self._sequencer.submit(CLEANUP)
         return Response()
 
@@ -291,7 +291,7 @@ class Admin:
         return Response()
 
     async def notify_vdi_add(self, request: Request) -> Response:
-        """NOTIFY_VDI_ADD: a volume was made by somebody who writes inodes himself (dog, cluster snapshots)."""
+        """NOTIFY_VDI_ADD: registers a volume whose inode a client has written itself (dog, cluster snapshots)."""
         wanted = VdiStateRequest.unpack(request.variant or b"")
         state = VdiState(
             vid=_vid(wanted.new_vid),
@@ -316,7 +316,7 @@ class Admin:
         return Response()
 
     async def _apply_reweight(self, fields: Fields, sender: NodeId) -> None:
-        self._spawn(self._reweigh)  # it announces a new record, which cannot wait for itself
+        self._spawn(self._reweigh)  # its announcement is an event, which this event cannot wait for
 
     async def _reweigh(self) -> None:
         store = self._backend.store

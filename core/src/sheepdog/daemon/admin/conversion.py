@@ -36,7 +36,7 @@ from sheepdog.wire.results import Result
 CONVERT = "cluster.thin"
 WORK = Work("thin-conversion", "conversion to a thin cluster")
 LOOK_S = 2.0
-REST = 20  # times as long as a count has taken
+REST = 20  # the pause after a count, as a multiple of its duration
 
 
 @dataclass(eq=False, repr=False)

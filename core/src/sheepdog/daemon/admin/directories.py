@@ -1,4 +1,4 @@
-"""Puts together what checks the directories of the hosts and lets a waiting cluster continue."""
+"""Assembles the parts that check the hosts' directories and let a waiting cluster continue."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sheepdog.daemon.state import SheepState
 
 
 class Directories:
-    """Of one sheep. ``run`` is its background task."""
+    """The directory checks of one sheep. ``run`` is their background task."""
 
     def __init__(
         self,

@@ -1,8 +1,9 @@
-"""The headers of many volumes in one answer, with how many objects each has.
+"""Returns the headers of many volumes in one response, with the number of objects of each.
 
-Who lists volumes needs a few hundred bytes of each, and would ask for every inode by itself. Instead the sheep that is
-asked asks each other one once, for the inodes whose primary that is: what is on its disks is what was acknowledged.
-What nobody tells (one is an old sheep, or a primary lacks the inode) is left out, and read by the client as ever.
+A client that lists volumes needs a few hundred bytes of each, and would otherwise read every inode separately. Instead,
+its gateway asks each other sheep once for the inodes whose primary that sheep is, because the primary's replica has all
+acknowledged writes. A volume that no sheep reports is left out, and the client reads its inode itself. That happens if
+the primary runs an old release or lacks the inode.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ AT_ONCE = 64  # volumes that are placed, or read by a worker, without a break
 
 
 class VolumeHeaders:
-    """Of one sheep."""
+    """Serves both requests on one sheep."""
 
     def __init__(self, state: SheepState, backend: Backend, peers: PeerCaller) -> None:
         self._state = state
@@ -44,7 +45,7 @@ class VolumeHeaders:
         self._peers = peers
 
     async def serve(self, request: Request) -> Response:
-        """VOLUME_HEADERS: all that the members tell of volumes in a range of numbers, in any order.
+        """VOLUME_HEADERS: the headers that the members report for a range of vids, in any order.
 
         :raises InvalidParameters: there is no range.
         """
@@ -59,7 +60,7 @@ class VolumeHeaders:
         return Response(body=b"".join(await self._collect(vids)))
 
     async def read(self, vids: Sequence[int]) -> dict[int, ListedVdi]:
-        """What the members tell of these volumes."""
+        """The headers that the members report for these volumes."""
         found: dict[int, ListedVdi] = {}
         for body in await self._collect(vids):
             for own, shared, first, fields in VOLUME_HEADER.iter_unpack(body):
@@ -67,11 +68,11 @@ class VolumeHeaders:
                 counted = (None, None, None) if own == COUNTS_UNKNOWN else (own, shared, first)
                 found[header.vdi_id] = ListedVdi(header.vdi_id, header, *counted)
                 if len(found) % AT_ONCE == 0:
-                    await checkpoint()  # others get their turn
+                    await checkpoint()  # lets other tasks run
         return found
 
     async def _collect(self, vids: Sequence[int]) -> list[Buffer]:
-        """Entries of the answer, several in each."""
+        """The packed entries of the response. Each buffer may have several."""
         found: list[Buffer] = []
 
         async def ask(node: NodeId, some: list[int]) -> None:
@@ -92,7 +93,7 @@ class VolumeHeaders:
         return found
 
     async def serve_here(self, request: Request) -> Response:
-        """VOLUME_HEADERS_HERE: the same of the volumes in the list, as their inodes are here.
+        """VOLUME_HEADERS_HERE: the headers of the listed volumes, from the local replicas of their inodes.
 
         :raises InvalidParameters: there is no list.
         """
@@ -101,12 +102,12 @@ class VolumeHeaders:
         return Response(body=b"".join(await self._here(memoryview(bytes(request.body)).cast("I").tolist())))
 
     async def _by_primary(self, vids: Sequence[int]) -> dict[NodeId, list[int]]:
-        """Who orders the changes of each inode."""
+        """The vids, grouped by the primary of their inode."""
         state = self._state
         found: dict[NodeId, list[int]] = {}
         for number, vid in enumerate(vids):
             if number % AT_ONCE == AT_ONCE - 1:
-                await checkpoint()  # others get their turn
+                await checkpoint()  # lets other tasks run
             copies = (state.vdis.scheme_of(vid) or (0,))[0] or state.copies
             for holder in state.vdis.placing.nodes_of(state.ring, inode_oid(vid), copies)[:1]:
                 found.setdefault(holder.id, []).append(vid)
@@ -114,7 +115,7 @@ class VolumeHeaders:
 
     async def _here(self, vids: Sequence[int]) -> list[bytes]:
         backend = self._backend
-        # Until recovery has checked what of the live inodes has missed changes, they are not to be believed.
+        # The live inodes cannot be trusted until recovery has checked which of them have missed changes.
         recovery = backend.recovery.status()
         if backend.store is None or (recovery.in_recovery and not recovery.phase):
             return []
@@ -133,7 +134,7 @@ def _read_all(vids: Mapping[int, set[int]], store: ObjectStore) -> list[bytes]:
         try:
             entry = _read(vid, ancestors, store)
         except (StoreError, ProtocolError):
-            continue  # the client finds out by itself what it is
+            continue  # the client reads this inode itself, and gets the error
         if entry is not None:
             found.append(entry)
     return found

@@ -1,4 +1,4 @@
-"""What a sheep knows of its own health. ``dog cluster health`` asks all members and says what it means."""
+"""The facts that a sheep reports about its health. ``dog cluster health`` asks all members and interprets them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def unpack_load(packed: list[Any]) -> Load:
 
 @dataclass(slots=True)
 class _Look:
-    """At the disks."""
+    """A running query of the disks."""
 
     ended: anyio.Event = field(default_factory=anyio.Event)
     disks: Sequence[DiskInfo] = ()
@@ -78,7 +78,10 @@ class Health:
         self._looking: _Look | None = None
 
     async def _disks(self) -> Sequence[DiskInfo]:
-        """One look at them is under way at most, however many ask: a disk that hangs holds one worker thread."""
+        """The state of the disks.
+
+        Concurrent callers share one query, so a hanging disk holds only one worker thread.
+        """
         look, store = self._looking, self._backend.store
         if store is None:
             return ()
@@ -125,7 +128,7 @@ class Health:
         return sized(request, cbor2.dumps(await self.facts(Detail.unpack(request.variant))))
 
     async def facts(self, details: Detail = Detail.NONE) -> dict[str, Any]:  # Any: what CBOR carries
-        """How this sheep is, in a form that CBOR can carry.
+        """The health of this sheep, in a form that CBOR can carry.
 
         ``node``, ``version``, the features that it ``knows``, and its ``driver_name``.
         ``time`` (of this host's clock), ``epoch``, ``status``, ``serving``; ``awaited``: members of the
@@ -134,17 +137,17 @@ class Health:
         the disk was taken out; ``driver``: what the cluster driver says of itself; ``codings``: policy byte -> the
         redundancy plugin that it belongs to in this cluster; ``jobs`` and ``job_troubles``: as ``Runner.told`` and
         ``troubles``; ``freed``: how many objects of deleted volumes are freed here, of how many; ``limited``: volumes
-        whose limits were felt -> requests that wait, that waited, and for how many seconds together; ``removed``:
-        a list of nodes; ``findings`` and more keys: what the modules say; ``certificate``,
-        where the transport has one: its ``file``, when it should be renewed (``due``) and when it runs out (``ends``).
+        whose limits have delayed requests -> requests that wait, that waited, and for how many seconds together;
+        ``removed``: a list of nodes; ``findings`` and more keys: what the modules say; ``certificate``, where the
+        transport has one: its ``file``, when it should be renewed (``due``) and when it runs out (``ends``).
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
-        ``broken_paths`` and ``established``: see ``StandbyPaths``.
-        ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
-        ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
-        ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
-        nodes for which all its remaining work waits -> for how many more seconds; ``misplaced`` and ``paused``.
+        ``broken_paths`` and ``established``: see ``StandbyPaths``. ``open_volumes``: how many are open through it.
+        ``slow``: node -> a ``latencies.Slowness`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
+        sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in
+        ``interfaces.Recovery``, and ``awaited``: the absent nodes for which all its remaining work waits -> for how
+        many more seconds; ``misplaced`` and ``paused``.
 
         :param details: add ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``;
             ``volume_loads``: name -> the same; ``hostnames``: node -> the name of its host.

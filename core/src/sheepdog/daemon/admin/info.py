@@ -1,7 +1,7 @@
-"""What a sheep tells about itself and the cluster, and maintenance of single objects.
+"""The sheep's reports on itself and the cluster, and the maintenance of single objects.
 
-No answer is longer than the room that the request announces: what does not fit is BUFFER_SMALL, upon which dog asks
-again with more. What only needs memory is answered at once; what touches disks runs on worker threads.
+No response is longer than the request allows. If it does not fit, the result is BUFFER_SMALL, and dog asks again with a
+larger size. Requests that need only memory are answered at once. Those that touch disks run on worker threads.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _STATUS_RESULT = {
 
 @dataclass(eq=False, repr=False)
 class Info:
-    """Handlers of everything that only tells, and of GET_HASH, REPAIR_REPLICA and their like."""
+    """The handlers of all queries, and of GET_HASH, REPAIR_REPLICA and similar requests."""
 
     _state: SheepState
     _membership: Membership
@@ -124,7 +124,7 @@ class Info:
                     await self._membership.complete_epochs()
                     record = await self._membership.log.read(epoch)
                 if record is None:
-                    break  # nobody knows it any more
+                    break  # no member has this epoch any more
                 if len(record.nodes) > slots:
                     return Response(Result.BUFFER_SMALL, body=pack_epoch_log(entries, slots, state.mode))
             assert record is not None
@@ -142,7 +142,7 @@ class Info:
             entries.append(entry)
         result = _STATUS_RESULT.get(state.status)
         if state.status is ClusterStatus.OK and not state.serving:
-            result = Result.WAIT_FOR_JOIN  # the others may have counted us out, so nothing is read or written here
+            result = Result.WAIT_FOR_JOIN  # the others may have expelled this sheep, so it serves no I/O
         if result is None:
             result = Result.WAIT_FOR_JOIN if state.formatted else Result.WAIT_FOR_FORMAT
         return Response(result, body=pack_epoch_log(entries, slots, state.mode))
@@ -160,7 +160,7 @@ class Info:
         if request.data_length != VDI_BITMAP_BYTES:
             return Response(Result.INVALID_PARMS)
         state = self._state
-        if state.has_served and not state.serving:  # who goes on to read them would wait until we are a member again
+        if state.has_served and not state.serving:  # the client's next reads would hang until this sheep rejoins
             return Response(Result.WAIT_FOR_JOIN)
         return Response(body=state.vdis.in_use.pack())
 
@@ -290,7 +290,7 @@ class Info:
     async def get_hash(self, request: Request) -> Response:
         """GET_HASH: SHA-1 of the live shard held here, or of the stale version of an epoch.
 
-        For a sheep that asks so it is the digest of what a live copy holds besides zeros.
+        With the flag ``WITHOUT_ZEROS``, it is the digest of a live replica's content without its zeros.
         """
         if self._backend.store is None:
             return Response(Result.NO_OBJ)
@@ -314,7 +314,7 @@ class Info:
         return Response(variant=HashResponse(await self._backend.use(work), without_zeros).pack())
 
     async def repair_replica(self, request: Request) -> Response:
-        """REPAIR_REPLICA: the copy held here becomes that of the majority.
+        """REPAIR_REPLICA: replaces the local replica with the majority's version.
 
         The node that the request names as source is not asked: what the client saw may be out of date (see ``repair``).
         """

@@ -1,7 +1,7 @@
-"""What this sheep counts and measures, put together for front ends (``contracts.measurements``).
+"""Collects this sheep's counters and measurements for front ends (``contracts.measurements``).
 
-What memory knows is read at once. Disks and cluster driver may take their time, or hang: one look at them is under way
-at most, whoever asks, and nobody waits for it longer than ``PATIENCE_S``.
+Values in memory are read at once. The disks and the cluster driver may be slow or hang, so at most one query of them
+runs at a time, and no caller waits for it longer than ``PATIENCE_S``.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ from sheepdog.model.protection import KINDS, unpack_last_good
 logger = logging.getLogger(__name__)
 
 PATIENCE_S: Final = 1.0
-STEP_S: Final = 0.25  # between two looks at the delay of the event loop
-AT_ONCE: Final = 2000  # volumes that are looked at without a break
+STEP_S: Final = 0.25  # between two samples of the event loop's delay
+AT_ONCE: Final = 2000  # volumes that are processed before other tasks may run
 
 
 @dataclass(eq=False, repr=False)
 class Measuring:
-    """Of one sheep.
+    """The measurements of one sheep.
 
     :param _queues: as ``Measurements.queues``.
-    :param _scrub: the words of ``Scrubber.status``.
+    :param _scrub: returns ``Scrubber.status``.
     """
 
     _state: SheepState
@@ -64,7 +64,7 @@ class Measuring:
         self._loads = self._stats.loads = Loads(self._clock.monotonic, lambda _: b"")  # for the pace of recovery
         self._watching = False
         self._delay = Times()
-        self._looked: anyio.Event | None = None  # set when the look that is under way has ended
+        self._looked: anyio.Event | None = None  # set when the running query has ended
         self._disks: Sequence[DiskUse] = ()
         self._driver: Mapping[str, Any] = {}
         self._short = 0
@@ -91,7 +91,7 @@ class Measuring:
         return self._loads.look()[1]
 
     def _begin(self) -> None:
-        """The loads of each volume and the delays of the event loop are measured from now on."""
+        """Starts to measure the load of each volume and the delay of the event loop."""
         if not self._watching:
             self._watching = True
             self._loads = self._stats.loads = Loads(self._clock.monotonic, self._name)
@@ -132,7 +132,7 @@ class Measuring:
         known = self._state.vdis.get(vid)
         return b"" if known is None else known.name
 
-    # ---- what takes time
+    # ---- slow queries
 
     async def _look(self, looked: anyio.Event) -> None:
         try:
@@ -146,7 +146,7 @@ class Measuring:
                 DiskUse(disk.path, disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes)
                 for disk in used
             ] + [DiskUse(path, failure=why) for path, why in backend.failed.items()]
-        except Exception as error:  # what was known last stays; a store or driver that fails here fails elsewhere, too
+        except Exception as error:  # the last values stay; the failure is reported elsewhere
             logger.debug("the disks or the cluster driver do not report their state", exc_info=error)
         finally:
             self._looked = None
@@ -179,7 +179,7 @@ async def zones_needed(vdis: VdiTable) -> Counter[int]:
     schemes = list(vdis.schemes.items())
     for start in range(0, len(schemes), AT_ONCE):
         needs.update(scheme[0] for vid, scheme in schemes[start : start + AT_ONCE] if vid not in vdis.deleted)
-        await anyio.lowlevel.checkpoint()  # others get their turn
+        await anyio.lowlevel.checkpoint()  # lets other tasks run
     return needs
 
 

@@ -1,8 +1,8 @@
-"""How the cluster is, for front ends: what ``dog cluster health`` asks and judges, asked and judged in here.
+"""The cluster's state for front ends: the queries and the judgement of ``dog cluster health``, inside the sheep.
 
-Whoever wants to know gets the answer of the last look if that is young enough, and several who ask at once share one.
-What costs more with more volumes is looked at less often: whether some cannot be read is asked anew when the epoch has
-changed, and else after ten times as long as it took.
+A caller gets the last result if that is recent enough, and concurrent callers share one query. The search for
+unreadable volumes costs more with more volumes. It is repeated only when the epoch has changed, or after ten times its
+own duration.
 """
 
 from __future__ import annotations
@@ -62,17 +62,17 @@ from sheepdog.model.settings import ATTACHED
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.results import Result
 
-FRESH_S = 1.0  # an answer can be given again for so long
-VOLUMES_S_MIN = 10.0  # between two looks at all volumes
-REST = 10  # times as long as such a look took
+FRESH_S = 1.0  # for so long a result is reused
+VOLUMES_S_MIN = 10.0  # between two checks of all volumes
+REST = 10  # the pause after such a check, as a multiple of its duration
 STALL_S = 10.0  # for one step of reading the volumes; without a quorum, a read waits until the quorum returns
 HEADER_S = 0.001  # more for each volume, when all headers are read in one step
-EPOCHS_MAX = 256  # that are searched for who is gone
+EPOCHS_MAX = 256  # epochs that are searched for nodes that have left
 
 
 @dataclass(slots=True)
 class Readable:
-    """What was found when all volumes were looked at."""
+    """The result of the last check of all volumes."""
 
     epoch: int = -1
     until: float = 0.0
@@ -81,7 +81,7 @@ class Readable:
 
 @dataclass(eq=False, repr=False)
 class ClusterOverview(Overview):
-    """Of one sheep."""
+    """The overview that one sheep gives its front ends."""
 
     _state: SheepState
     _membership: Membership
@@ -148,7 +148,7 @@ class ClusterOverview(Overview):
         text = self._vdis.settings.text(ATTACHED, encode_name(name))
         return None if text is None else Attachments.unpack(text)
 
-    # ---- one look
+    # ---- one query
 
     def _nodes(self) -> list[Node]:
         nodes = (member.node for member in self._membership.members())
@@ -203,7 +203,7 @@ class ClusterOverview(Overview):
         return members, Facts(members=with_awaited(members, others))
 
     def _speed(self, members: Sequence[Member]) -> float:
-        """Objects per second that were recovered since the last look; 0 if that is not known."""
+        """Objects per second that were recovered since the last query; 0 if that is not known."""
         copied: int = sum(member.health["recovery"]["finished"] for member in members if member.health)
         now = self._clock.monotonic()
         before, self._copied = self._copied, (now, copied)
@@ -212,7 +212,7 @@ class ClusterOverview(Overview):
         return max(0.0, copied - before[1]) / (now - before[0])
 
     async def _gone(self, nodes: Sequence[Node]) -> list[tuple[str, int]]:
-        """Who was a member and is none, with the time of the epoch that began without it; the last one first."""
+        """The former members, each with the time of the first epoch without it. The last to leave comes first."""
         epoch, left = self._left
         if epoch != self._state.epoch:
             epoch, left = self._state.epoch, {}

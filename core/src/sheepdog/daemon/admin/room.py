@@ -23,7 +23,7 @@ from sheepdog.toolkit.refusals import unsafe
 from sheepdog.wire import commands
 
 MEASURE_S = 5.0
-GRANT_S = 5.0  # for so long a look at the disks holds
+GRANT_S = 5.0  # for so long a check of the disks is valid
 
 Measure = Callable[[float], Awaitable[Mapping[int, VolumeSpace]]]
 

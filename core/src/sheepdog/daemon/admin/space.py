@@ -2,7 +2,7 @@
 
 The oldest member measures for the whole cluster, and the others forward the question to it. It reads the block maps,
 asks each node for the sizes of its shards, and leaves the arithmetic (``space_count``) to a worker thread. It measures
-only when somebody asks, and then rests for ``REST`` times as long as that took.
+only on request, and then rests for ``REST`` times as long as that took.
 
 A figure that cannot be established is unknown. A node that is recovering lists no shards, because it has only a part of
 them and they do not share all their blocks yet.
@@ -44,7 +44,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 FRESH_S = 5.0  # for so long a result is reused, unless volumes have come or gone
-REST = 20  # times as long as a measurement took
+REST = 20  # the pause after a measurement, as a multiple of its duration
 KEEP_S = 300.0  # after the rest, a result still stands in for a measurement that is not ready
 WAIT_S_MAX = 10.0  # well below the time after which a peer closes a connection with an unanswered request
 SCAN_S = 7.0  # for a node to list its shards
@@ -295,7 +295,7 @@ def _count(
     lists: list[Buffer],
     strips: Mapping[int, int],
 ) -> dict[int, VolumeSpace]:
-    """:param strips: how many shards make one copy, for the volumes of which the lists have every object."""
+    """Computes the figures. ``strips`` has the number of data shards of each volume whose objects are all listed."""
     sizes = ShardSizes(lists)
     members = Counter(roots.values())
     # A hypervolume's map is not read, so it can be counted only if it has no snapshots and is no clone.

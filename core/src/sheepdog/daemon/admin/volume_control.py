@@ -46,7 +46,7 @@ class VolumeControl:
         return present
 
     def refuse_incomplete(self, name: bytes) -> None:
-        """What follows does not ask this: whoever fills a volume opens it, too.
+        """Refuses an incomplete volume. The methods below do not, because the client that fills it must open it.
 
         :raises VdiLocked: the volume is being filled.
         """
@@ -77,7 +77,7 @@ class VolumeControl:
         return found
 
     async def create_hypervolume(self, name: bytes) -> None:
-        """There is an empty hypervolume of that name, with the cluster's redundancy.
+        """Creates an empty hypervolume of that name, with the cluster's redundancy.
 
         :raises VdiExists: there is a volume of that name.
         :raises ClusterUnavailable: there is no running cluster.
@@ -88,7 +88,7 @@ class VolumeControl:
         await self._vdis.make(name, wanted)
 
     async def delete_volume(self, name: bytes) -> None:
-        """The hypervolume does not exist any more, even if somebody has it open.
+        """Deletes the hypervolume, even if a client has it open.
 
         :raises VdiNotFound: no such name.
         :raises InvalidParameters: an ordinary volume has the name.
@@ -122,7 +122,7 @@ class VolumeControl:
         await self._vdis.map_leases.give(vid, Party.OPEN_VOLUMES)
 
     def follow(self, opened: VolumeListener) -> None:
-        """The open volumes of this sheep hear what becomes of them."""
+        """Registers the open volumes of this sheep for the cluster's events about volumes."""
         self._vdis.steps.opened = opened
         self._vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
 

@@ -63,7 +63,7 @@ class ClusterCapacity:
         return asdict(await (self._measure_space() if command.brief else self.measure()))
 
     async def _measure_space(self) -> Capacity:
-        """Only the figures that need no look at the volumes."""
+        """Only the figures that need no list of the volumes."""
         survey = await self._surveyor.survey()
         names = sorted(survey.class_names) if self._state.thin else []
         classes = {name: await self._measure(survey.of_class(name), None) for name in names}
@@ -125,7 +125,7 @@ class ClusterCapacity:
         """Searches for better weights. With ``apply``, the nodes have announced them on return.
 
         :raises InvalidParameters: the cluster does not have automatic weights, or is classic.
-        :raises RequestError: HALT, the cluster is not in a settled state; AGAIN, it changed during the search.
+        :raises RequestError: HALT, the cluster is degraded or is moving data; AGAIN, it changed during the search.
         """
         survey, width = await self._surveyor.survey(), self._state.copies
         self._check(survey)

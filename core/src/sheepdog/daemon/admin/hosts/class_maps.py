@@ -48,7 +48,7 @@ class ClassMaps:
         state.observe(self._changed)
 
     async def change(self, epoch: int, classes: ClassMap) -> None:
-        """The epoch after ``epoch`` has begun with these classes.
+        """Starts the epoch after ``epoch`` with these classes.
 
         :raises RequestError: AGAIN, another epoch came first.
         """
@@ -76,7 +76,7 @@ class ClassMaps:
             self._spawn(self._watch)
 
     async def _watch(self) -> None:
-        """Disks come, fail, grow and are drained in many ways, so this looks at the result."""
+        """Polls the sizes of this sheep's disks, because disks are added, fail, grow and are drained in many ways."""
         state = self._state
         while (classes := state.ring.classes).sizes:
             me, own = state.me.id.text, self.own_sizes()

@@ -86,7 +86,7 @@ class DiskClasses:
         return {"classes": found}
 
     async def use(self, name: str, zones: int) -> None:
-        """A volume that needs so many zones can be created in the class. The caller holds the cluster-wide lock.
+        """Prepares the class for a volume that needs so many zones. The caller holds the cluster-wide lock.
 
         :raises InvalidParameters: the class has too few zones, or the cluster cannot have classes.
         """
@@ -141,7 +141,7 @@ class DiskClasses:
     ) -> set[int]:
         """Returns the anchors. The way back from an unfinished move needs no room, and is never refused.
 
-        :param why: a move that was under way has ended.
+        :param why: the reason to record for an unfinished move that this one ends.
         """
         anchors = set(self._anchors(family))
         back = name == await self._former_class(vid) != self._state.class_of(vid)
@@ -236,7 +236,7 @@ class DiskClasses:
     async def _check_room(
         self, survey: Survey, source: str, target: str, family: list[VdiState], sizes: Mapping[int, Sizes]
     ) -> SpacePlan:
-        """The disks of the target can take the volume and its snapshots. What is on them already needs no room."""
+        """Checks that the target's disks can take the volume and its snapshots, apart from what they already have."""
         stored, exact = _stored_bytes(family, sizes), all(one.exact for one in sizes.values())
         advice = (
             "add disks or hosts first" if exact else "that counts whole objects; add disks, or retry after recovery"

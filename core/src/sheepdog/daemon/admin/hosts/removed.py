@@ -78,7 +78,7 @@ class RemovedHosts:
             self._spawn(self._clear)
 
     async def _clear(self) -> None:
-        """This sheep has joined after a node with its address was removed."""
+        """Clears the removal of this address, which this sheep has taken over by joining."""
         try:
             await self._settings.change([Change(REMOVED, self._state.me.id.text.encode(), None)])
         except SheepdogError as error:

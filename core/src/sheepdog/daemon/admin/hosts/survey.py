@@ -37,7 +37,7 @@ def unreadable_text(census: Census, verb: str) -> str:
 
 
 class Surveyor:
-    """Asks on behalf of one sheep."""
+    """Surveys the cluster for one sheep."""
 
     def __init__(
         self, state: SheepState, membership: Membership, ask_all: AskAll, censuses: Censuses, executor: Executor
