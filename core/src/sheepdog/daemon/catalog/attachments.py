@@ -193,7 +193,7 @@ class VolumeAttachments:
     # ---- fencing
 
     async def fence(self, vid: int) -> None:
-        """No write to the volume that the present attachments or active paths forbid can be applied any more.
+        """Waits until no write that the current attachments or active paths forbid can be applied to the volume.
 
         :raises RequestError: AGAIN if that is not certain yet.
         """

@@ -80,7 +80,7 @@ class Attributes:
         raise RequestError("too many attributes share one hash", result=Result.FULL_VDI)
 
     def _reply(self, wanted: Attribute, slot: Slot, result: Result = Result.SUCCESS) -> Response:
-        """The numbers are told with a refusal, too, as by the original."""
+        """The response has the ids even with a refusal, as in the original."""
         state = self._vdis.state
         number = vdi_hash(wanted.name)
         known = state.vdis.scheme_of(number)

@@ -42,9 +42,9 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 LOOK_S = 0.1
-IDLE_S = 2.0  # without a change the lease is given back
+IDLE_S = 2.0  # without a change for so long, the lease is released
 TORN_S = 1.0  # so long others wait for a client to write the map entry of an object that it created
-TORN_MAX = 1 << 14  # of such entries, which may still come; the oldest are forgotten
+TORN_MAX = 1 << 14  # such late entries that are remembered; the oldest are forgotten
 
 Answer: TypeAlias = Callable[[int, Any], None]  # result; the bytes of a read
 Create: TypeAlias = Callable[[int, Answer], None]  # the object whose bytes surround the new ones, 0 for zeros
@@ -66,13 +66,13 @@ class MapIO(Protocol):
 
 
 class _Use:
-    """What such clients are doing with one volume."""
+    """The state of the classic clients' map changes on one volume."""
 
     __slots__ = ("flat", "inflight", "right", "unmapped", "used", "waiting", "wanted")
 
     def __init__(self) -> None:
         self.flat = True  # the map is no tree
-        self.right = 0  # by which it goes on, as ``MapLeases.right`` numbers it
+        self.right = 0  # the lease in use, as ``MapLeases.right`` numbers it
         self.wanted = False  # by another party
         self.waiting: list[Callable[[], None]] = []
         self.inflight = 0
@@ -93,11 +93,11 @@ class ClassicMaps(MapLeaseListener):
 
     def __post_init__(self) -> None:
         self._uses: dict[int, _Use] = {}
-        self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the lease was handed on
+        self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the lease was released
         self._rights.listeners[Party.CLASSIC_CLIENTS] = self
 
     def change(self, oid: int, offset: int, data: Buffer, go_on: Callable[[Answer], None], answer: Answer) -> None:
-        """``go_on(answer)`` writes ``data`` into the map of the inode ``oid``, when it is this sheep's turn."""
+        """Calls ``go_on(answer)``, which writes ``data`` into the map of ``oid``, once this sheep has the map lease."""
         if self._vdis().is_retiring(vid_of(oid)):
             answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
             return
@@ -109,7 +109,7 @@ class ClassicMaps(MapLeaseListener):
         indexes = range(first, first + len(data) // MAP_ENTRY_BYTES)
         snapshot = self._vdis().readonly(vid)
         if snapshot and self._unnamed(vid, indexes):
-            answer(Result.READONLY, None)  # the volume goes on without the object that the client created
+            answer(Result.READONLY, None)  # the new working volume lacks the object that the client created
             return
         if self._vdis().placing.origins_of(vid):
             go_on = partial(self._unless_overlaid, vid, indexes, data, go_on)
@@ -153,7 +153,7 @@ class ClassicMaps(MapLeaseListener):
             if use is not None and use.unmapped:
                 use.unmapped.difference_update(indexes)
             if not result and not snapshot and self._vdis().readonly(vid):
-                ended(Result.READONLY, None)  # too late, perhaps, for the copy of the map that the volume goes on with
+                ended(Result.READONLY, None)  # perhaps too late for the new working volume's copy of the map
                 return
             torn = self._torn_among(vid, indexes)
             if torn and not result:
@@ -171,7 +171,7 @@ class ClassicMaps(MapLeaseListener):
             go_on(done)
 
     def _check(self, vid: int, torn: list[int], ended: Answer) -> None:
-        """Of these entries, just written, those that name an object which is gone are holes again."""
+        """Clears those of the entries just written whose object no longer exists."""
         if not torn:
             ended(Result.SUCCESS, None)
             return
@@ -244,7 +244,7 @@ class ClassicMaps(MapLeaseListener):
                 if owner:
                     source = data_oid(owner, index)
                 elif cow_oid and self._vdis().descends(vid, vid_of(cow_oid)):
-                    source = 0  # it was freed; a copy of a stranger's object is meant as it is asked for
+                    source = 0  # it was freed; a copy of an unrelated object is made as requested
             create(source, done)
 
         if index < MAP_ENTRIES and self._uses[vid].flat:
@@ -295,7 +295,7 @@ class ClassicMaps(MapLeaseListener):
                 await anyio.sleep(LOOK_S)
                 continue
             except SheepdogError as error:
-                # Nothing of that number can be changed: the requests themselves get the answer for that.
+                # This vid cannot be changed. The requests themselves will get that error.
                 logger.debug("vid=%x: clients change the map without the lease: %s", vid, error)
             use.used = self._clock.monotonic()
             waiting, use.waiting = use.waiting, []
@@ -318,7 +318,7 @@ class ClassicMaps(MapLeaseListener):
                 del self._uses[vid]
 
     async def _is_flat(self, vid: int) -> bool:
-        """Hypervolumes have a tree there, whose bytes would be taken for map entries."""
+        """Whether the map is flat. A hypervolume has a tree there, whose bytes would be taken for map entries."""
 
         def start(done: Done) -> None:
             # If the inode cannot be read, neither can the map, so the answer does not matter.
@@ -336,7 +336,7 @@ class ClassicMaps(MapLeaseListener):
         if vid in self._uses:
             self._uses[vid].wanted = True
         elif self._rights.right(vid, Party.CLASSIC_CLIENTS):
-            self._use(vid).wanted = True  # it came here with a snapshot; it is taken up in order to be handed on
+            self._use(vid).wanted = True  # inherited with a snapshot; acquired only to be released
 
     def rejoined(self) -> None:
-        """Nothing to do: without its right a volume's use ends by itself, and what waits asks again."""
+        """Does nothing. A volume's use ends by itself without its lease, and the waiting requests ask again."""

@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 WHY_BYTES_MAX = 2000
 SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
-AT_ONCE = 256  # settings that are looked at without a break
+AT_ONCE = 256  # settings that are processed before other tasks may run
 _NAME = reprlib.Repr()  # shortens whatever a client has sent in place of a name
 _NAME.maxother = 300
 
@@ -62,7 +62,7 @@ class Which(NamedTuple):
 
 
 class How(NamedTuple):
-    """How a volume goes. The order is for the one with the number ``vid``, if one is given."""
+    """The options of a deletion. If ``vid`` is given, the volume must have that vid."""
 
     force: bool = False
     batch: int = 0
@@ -72,7 +72,7 @@ class How(NamedTuple):
 
 
 class Commands:
-    """What dog asks for."""
+    """The table of management commands, and the handlers of those that belong to the catalogue."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class Commands:
         gate: Callable[[Command, Handler], Awaitable[Fields]],
     ) -> None:
         """
-        :param report: does ``job``.
+        :param report: the handler of the command ``job``.
         :param gate: every command passes it on its way to its handler.
         """
         self._vdis = vdis

@@ -57,7 +57,7 @@ class _Expected(NamedTuple):
 
 
 class _Differ(Exception):
-    """These volumes are not as the order expects."""
+    """These volumes do not meet the command's preconditions."""
 
     def __init__(self, names: list[bytes]) -> None:
         super().__init__(names)
@@ -65,7 +65,7 @@ class _Differ(Exception):
 
 
 class ConditionalCommands:
-    """Serves the order on one sheep."""
+    """Serves the command ``if`` on one sheep."""
 
     def __init__(self, vdis: Vdis, together: GroupSnapshots, unmapped: UnmappedObjects) -> None:
         self._vdis = vdis
@@ -81,7 +81,7 @@ class ConditionalCommands:
         }
 
     async def serve(self, command: commands.If) -> Fields:
-        """The answer to the order."""
+        """Checks the preconditions, and carries out the step."""
         expected = expectations(command.expect)
         changes = requested_changes(command.changes)
         step = self._steps.get(command.then)

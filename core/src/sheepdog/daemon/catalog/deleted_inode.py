@@ -19,14 +19,14 @@ _WIPED_BYTES = VDI_SIZE_OFFSET + 8
 
 
 async def leave_header(objects: Objects, vid: int, header: InodeHeader, anchor_record: bytes) -> None:
-    """The inode says that the volume is deleted: no name, no size, an empty map; the disks hold its header alone.
+    """Replaces the inode with a tombstone, which has only a header, without name and size.
 
-    In one step, so that there is never a name without a size or the reverse. What the map named was released before.
-    The anchor stays, because later generations may still refer to the volume's objects.
+    This is one step, so that there is never a name without a size or the reverse. The map's references were dropped
+    before. The anchor stays, because later generations may still refer to the volume's objects.
     """
     fields = with_record(replace(header, name=b"", vdi_size=0).pack(), 0, anchor_record)
     try:
         await objects.create(inode_oid(vid), 0, fields, copies=header.nr_copies, policy=header.copy_policy)
     except StoreFull:
-        # A new file needs a few blocks. What makes space must not fail for want of them.
+        # A new file needs a few blocks, but a deletion must not fail for lack of space.
         await objects.write(inode_oid(vid), 0, fields[:_WIPED_BYTES])

@@ -45,8 +45,8 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-DELETING = "vdi.deleting"  # the volume is no more, but still holds something
-SEARCHED = "vdi.searched"  # the inodes of deleted volumes were looked at
+DELETING = "vdi.deleting"  # the volume is deleted, but its objects are not freed yet
+SEARCHED = "vdi.searched"  # the inodes of deleted volumes have been searched
 
 SEARCH = Work("free-search", "search for interrupted deletions")
 _ID = re.compile(r"free-([0-9a-f]{1,6})")
@@ -55,7 +55,7 @@ LOOK_S = 0.2
 
 
 def to_delete(found: LookupResult) -> int:
-    """The number of the volume that was found. One that cannot be read can be deleted all the same.
+    """The vid of the volume that was found. An unreadable volume can be deleted too.
 
     :raises RequestError: none was found.
     """
@@ -67,7 +67,7 @@ def _work(vid: int, node: NodeId | None) -> Work:
 
 
 class Deletions(Kind):
-    """Gives back what deleted volumes hold, and knows how far that is."""
+    """Frees the objects of deleted volumes, and tracks the progress."""
 
     name = "deletion"
     pause_s_max = 60.0
@@ -93,7 +93,7 @@ class Deletions(Kind):
         self._half_done = half_done
         self._runner = runner
         self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
-        self._freed_since: set[int] = set()  # the outage, while the search lasts
+        self._freed_since: set[int] = set()  # vids freed since the outage, while the search lasts
         self._ended = anyio.Event()
         self._returned = ReturnedReferences(state, sequencer, objects, half_done)
         self._returning = anyio.Lock()
@@ -103,16 +103,15 @@ class Deletions(Kind):
         membership.on_left(self._member_left)
         runner.add(self)
 
-    # ---- for orders
+    # ---- for management commands
 
     async def begin(
         self, lock: ClusterLock, found: LookupResult, *, batch: int = 0, pause_ms: int = 0, heir: bool = False
     ) -> None:
-        """The volume is deleted for good and its name is free; what it holds goes by and by, or is gone already.
+        """Deletes the volume permanently and frees its name. Its objects are freed in the background.
 
-        :param found: the volume, be it readable or not. If its map is unreadable, the sweep finds what
-            deleted volumes left.
-        :param batch: map entries cleared by one write, 0 for as many as is usual.
+        :param found: the volume, which may be unreadable. The sweep then finds its objects.
+        :param batch: map entries cleared by one write, 0 for the default.
         :param pause_ms: between two of them.
         :param heir: another volume has the name by now.
         :raises SheepdogError: the volume is as it was, unless the session was lost.
@@ -128,11 +127,11 @@ class Deletions(Kind):
         else:
             await self._reclaimer.unname(vid)
             await lock.change(DELETING, vid=vid, free=name, batch=batch, pause=pause_ms)
-        # Under the lock: a number that is given back must not be taken before all members have cleaned up.
+        # This needs the lock, because a recycled vid must not be taken before all members have cleaned up.
         await self._barrier.wait()
 
     async def wait(self, vid: int, seconds: float) -> bool:
-        """Whether the deleted volume holds nothing any more, at once or after so long at the most."""
+        """Waits up to ``seconds`` for the deleted volume's objects to be freed, and returns whether they are."""
         with anyio.move_on_after(seconds):
             while self._may_hold_objects(vid):
                 await self._ended.wait()
@@ -161,7 +160,7 @@ class Deletions(Kind):
         return self._runner.is_postponed(f"free-{vid:x}")
 
     async def finished(self, vid: int, *, or_postponed: bool = False) -> None:
-        """The deleted volume holds nothing any more, or this sheep stops serving."""
+        """Waits until the deleted volume's objects are freed, or this sheep stops serving."""
         while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):
             if or_postponed and self.is_postponed(vid):
                 return
@@ -169,7 +168,7 @@ class Deletions(Kind):
     # ---- steps on every member
 
     def began(self, vid: int, fields: Fields, sender: NodeId) -> None:
-        """DELETING was delivered: ``sender`` frees what the volume holds."""
+        """Applies DELETING: ``sender`` will free the volume's objects."""
         batch, pause = messages.integer(fields, "batch"), messages.integer(fields, "pause")
         self._state.vdis.going[vid] = Going(sender, batch, pause)
         self._runner.offer(self, _work(vid, sender))
@@ -250,7 +249,7 @@ class Deletions(Kind):
             await self._end(vid, header)
 
     async def _return_references(self, vid: int) -> None:
-        """The volume and its deleted descendants have returned their references, the youngest first.
+        """Returns the references of the volume and of its deleted descendants to their parents, the youngest first.
 
         Its own map is cleared next, so it takes none back from now on: that would race with the drops, and leak.
         """
@@ -281,7 +280,7 @@ class Deletions(Kind):
                 await self._barrier.wait()
 
     async def _give_up(self, vid: int) -> None:
-        """All who had the inode are away. What it referred to is found by the search for what deleted volumes left."""
+        """Ends the deletion without the inode, whose nodes are all absent. The sweep finds the objects later."""
         known = self._state.vdis.get(vid)
         if known is not None:
             logger.warning("no node has the inode of vid=%x any more; finishing its deletion without it", vid)
@@ -294,7 +293,7 @@ class Deletions(Kind):
         return InodeHeader.unpack(await self._objects.read(inode_oid(vid), 0, FIELDS_BYTES))
 
     async def _search(self) -> None:
-        """Deletions that a stop of all sheep interrupted go on."""
+        """Resumes the deletions that a stop of all sheep has interrupted."""
         for vid in list(self._state.vdis.deleted):
             try:
                 header = await self._header(vid)
@@ -320,7 +319,7 @@ class Deletions(Kind):
         going = self._state.vdis.going
         going.clear()
         if value is None:
-            self._unsearched = True  # we found the cluster, and know only what lies on disks
+            self._unsearched = True  # this sheep starts the cluster, and knows only what is on the disks
             return
         try:
             self._unsearched = bool(value["search"])

@@ -27,14 +27,14 @@ AT_ONCE = 16
 
 
 class Twin(NamedTuple):
-    """A volume, and the child that goes on in its place."""
+    """A volume that becomes a snapshot, and the new working volume that replaces it."""
 
     frozen: InodeHeader
     child: InodeHeader
 
 
 class GroupSnapshots:
-    """Makes them."""
+    """Takes group snapshots."""
 
     def __init__(self, vdis: Vdis) -> None:
         self._vdis = vdis
@@ -46,7 +46,7 @@ class GroupSnapshots:
         *,
         prepare: Callable[[ClusterLock], Awaitable[None]] | None = None,
     ) -> list[Twin]:
-        """Each of the volumes has a snapshot with its tag, all of the same moment.
+        """Takes a snapshot of each volume with its tag, all of the same moment.
 
         :param prepare: runs first under the lock, and may refuse by raising.
         :raises VdiExists: one has such a snapshot already.
@@ -82,7 +82,7 @@ class GroupSnapshots:
         return Twin(now, vdis.children.new_header(child_of(now), name, result, now))
 
     def _numbered(self, twins: Iterable[Twin]) -> list[Twin]:
-        """No two children have one number: names whose numbers lie side by side would get the same free one."""
+        """Gives each child its own vid. Names with neighbouring hashes would otherwise get the same free one."""
         taken: set[int] = set()
         found = []
         for frozen, child in twins:
@@ -122,12 +122,12 @@ class GroupSnapshots:
                 if vid in vdis.half_done.known:
                     await vdis.half_done.take_back(lock, vid)
             raise
-        # A failure from here on leaves them half done: the next holder of the lock completes them.
+        # A failure from here on leaves them unfinished. The next operation under the lock completes them.
         await _each(twins, end)
 
 
 async def _each(twins: Iterable[Twin], work: Callable[[Twin], Awaitable[object]]) -> None:
-    """``work`` is done for all, a few at a time.
+    """Runs ``work`` for all twins, a few at a time.
 
     :raises SheepdogError: the first that failed; the others have ended, too.
     """

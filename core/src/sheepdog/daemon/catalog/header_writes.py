@@ -44,7 +44,7 @@ Write: TypeAlias = Callable[[Buffer], Awaitable[int]]  # stores the bytes where 
 
 
 class HeaderWrites:
-    """Stands between clients and the headers of volumes that this cluster knows."""
+    """Checks and merges clients' writes to the headers of known volumes."""
 
     def __init__(self, vdis: Vdis, objects: Objects, spawn: Spawn) -> None:
         self._vdis = vdis
@@ -70,10 +70,10 @@ class HeaderWrites:
         done: Callable[[int], None],
         connection: int = 0,
     ) -> None:
-        """``done(result)`` once the change is made, or refused.
+        """Calls ``done(result)`` when the change has been made or refused.
 
-        :param wanted: false when the client has gone: then nothing is tried again.
-        :param connection: the number of the client's.
+        :param wanted: false when the client has disconnected, which ends the retries.
+        :param connection: the number of the client's connection.
         """
         apply = partial(self.apply, oid=oid, offset=offset, data=data, write=write, connection=connection)
         self._spawn(self._run, apply, wanted, done)
@@ -98,10 +98,10 @@ class HeaderWrites:
     async def apply(
         self, lock: ClusterLock, oid: int, offset: int, data: Buffer, write: Write, connection: int = 0
     ) -> int:
-        """The header is changed as far as the write means to. Returns the result of storing it.
+        """Merges the fields that the client means to change into the header, and returns the result of storing it.
 
         :raises VdiNotFound: the volume is deleted.
-        :raises ReadOnlyObject: the volume has become a snapshot, and the change is none that can go on elsewhere.
+        :raises ReadOnlyObject: the volume has become a snapshot, and the change cannot apply to its successor.
         """
         vid = vid_of(oid)
         stored = bytes(await self._objects.read(oid, 0, FIELDS_BYTES))
@@ -112,7 +112,7 @@ class HeaderWrites:
         written = InodeHeader.unpack(stored[:offset] + bytes(data[: end - offset]) + stored[end:])
         tag_alone = offset == TAG_OFFSET and len(data) == NAME_BYTES
         if now.is_snapshot and (tag_alone or not written.is_snapshot):
-            if tag_alone:  # the volume was still the working one when the client looked
+            if tag_alone:  # it was still the working volume when the client read it
                 self._vdis.tags.put(now.vdi_id, written.tag, connection)
             else:
                 await self._elsewhere(lock, now, written)
@@ -133,7 +133,7 @@ class HeaderWrites:
         return result
 
     async def _elsewhere(self, lock: ClusterLock, now: InodeHeader, written: InodeHeader) -> None:
-        """The volume was still the working one when the client looked."""
+        """Redirects a resize to the working volume, because the client's volume has since become a snapshot."""
         if written.vdi_size > now.vdi_size:
             vid, working = (await self._vdis.lookup(lock, now.name)).found()
             await self.grow(lock, vid, working, written.vdi_size)
@@ -141,7 +141,7 @@ class HeaderWrites:
             raise ReadOnlyObject(f"vid={now.vdi_id:x} has become a snapshot")
 
     async def grow(self, lock: ClusterLock, vid: int, working: InodeHeader, size: int) -> None:
-        """The volume has at least that size, and its open devices know."""
+        """Grows the volume to at least that size, and tells its open devices."""
         if size > working.vdi_size:
             await self._objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
             await lock.finish(CHANGED, vid=vid)

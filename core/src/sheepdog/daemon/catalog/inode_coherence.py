@@ -97,7 +97,7 @@ class Coherence:
         self.invalidate_others(oid, partial(write, written))
 
     def invalidate_others(self, oid: int, then: Callable[[], None]) -> None:
-        """The other participants are invalidated, unless we are the present modifier; then ``then()``."""
+        """Invalidates the other participants, unless this sheep is already the modifier, and calls ``then()``."""
         state, vid = self._participation(oid), vid_of(oid)
         if vid in self._waiting:  # this sheep may be the modifier already, but not every member knows that yet
             self._waiting[vid].append(partial(self.invalidate_others, oid, then))

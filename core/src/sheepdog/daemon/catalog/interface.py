@@ -36,7 +36,7 @@ class VolumeContents:
         raise InvalidParameters("this sheep cannot write volumes")
 
     async def changes(self, snapshot: VolumeInfo, base: VolumeInfo, offset: int) -> tuple[Sequence[ChangedRange], int]:
-        """Some of the ranges that differ between two snapshots, and the offset to go on from; 0 at the end."""
+        """Some of the ranges that differ between two snapshots, and the offset at which to continue; 0 at the end."""
         raise InvalidParameters("this sheep cannot compare snapshots")
 
     async def unshare(
@@ -63,16 +63,16 @@ class VdiControl(Protocol):
         """Whether a tenant has created the volume of that name."""
 
     def present_name(self, name: bytes) -> bytes:
-        """What the VDI is called that had the name last; the name itself, if one has it now or never had."""
+        """The current name of the VDI that had this name last. A name in use, or never used, is returned as it is."""
 
     async def present(self, vid: int) -> int:
-        """The number that a working VDI has now: another one than ``vid`` if snapshots were made since.
+        """The current vid of a working VDI. It differs from ``vid`` if snapshots were taken since.
 
         :raises VdiNotFound: it was deleted, whether or not there is another one of its name.
         """
 
     async def lock(self, name: bytes) -> None:
-        """The working VDI is locked for this sheep now (in clusters formatted with locks).
+        """Locks the working VDI for this sheep, in clusters formatted with locks.
 
         The lock follows the working VDI when a snapshot gives it a new number; ``release`` of either number ends it.
 
@@ -80,13 +80,13 @@ class VdiControl(Protocol):
         """
 
     async def keep_lock(self, vid: int) -> None:
-        """The lock that ``lock`` took is this sheep's still, or again after it was no member for a while.
+        """Checks that this sheep still has the lock that ``lock`` took, or has regained it after rejoining.
 
         :raises VdiLocked: another sheep has it now.
         """
 
     async def release(self, vid: int) -> None:
-        """The lock that ``lock`` took is given back; harmless when there is none."""
+        """Releases the lock that ``lock`` took. It does nothing if there is none."""
 
     def unlocked(self, vid: int) -> bool:
         """Whether no sheep holds a lock of the VDI, as far as this sheep knows."""
@@ -110,20 +110,19 @@ class VdiControl(Protocol):
         """Whether the cluster is thin."""
 
     def serving(self) -> bool:
-        """Whether this sheep is certainly a member: what it knows of volumes holds."""
+        """Whether this sheep is certainly a member, so that its volume table is valid."""
 
     def now(self) -> float:
         """The monotonic clock, in seconds."""
 
     def map_lease(self, vid: int) -> int:
-        """0 while this gateway must not change the VDI's map; else a number that is another one each time that it got
-        the lease."""
+        """0 while this gateway lacks the VDI's map lease, or else a number that changes each time it gets the lease."""
 
     def map_contended(self, vid: int) -> bool:
         """Whether others wait for the lease, which is this gateway's."""
 
     async def acquire_map_lease(self, vid: int, *, wait: bool = True) -> bool:
-        """This gateway may change the VDI's map, and no other may. With ``wait`` off: if that is so at once.
+        """Acquires the VDI's map lease. Without ``wait``, returns False if another party has it.
 
         :raises SheepdogError: it is no working VDI, or this sheep no member.
         """
@@ -139,29 +138,29 @@ class MapLeaseListener:
         """Another party waits for the map lease of the VDI, which is ours."""
 
     def rejoined(self) -> None:
-        """This sheep was no member for a while: it has no lease any more, and anything may have happened to VDIs."""
+        """This sheep has rejoined. It has lost all its leases, and any VDI may have changed meanwhile."""
 
 
 class VolumeListener(MapLeaseListener):
-    """What open volumes must hear of the cluster as well, at once and in the order in which all members see it."""
+    """The further events that open volumes must get, at once and in the order in which all members see them."""
 
     def continued(self, retired: int, vid: int) -> None:
-        """The volume that has become the snapshot ``retired`` goes on as ``vid``."""
+        """The volume that has become the snapshot ``retired`` continues as ``vid``."""
 
     def retiring(self, vid: int) -> None:
         """The VDI is becoming a snapshot."""
 
     def deleted(self, vid: int) -> None:
-        """The VDI is no more."""
+        """The VDI was deleted."""
 
     def formatted(self) -> None:
-        """No VDI is any more: the cluster was formatted."""
+        """The cluster was formatted, so all VDIs are gone."""
 
     def renamed(self, name: bytes, target: bytes) -> None:
-        """The working volume that had the name has another one."""
+        """The working volume ``name`` was renamed to ``target``."""
 
     def changed(self, vid: int) -> None:
-        """Size or number of copies of the VDI are others."""
+        """The VDI's size or number of copies has changed."""
 
     def users(self, vid: int) -> Sequence[str]:
         """Names the clients that have the VDI open through this sheep."""

@@ -81,7 +81,7 @@ class Locks:
             raise refused
 
     async def keep(self, vid: int) -> None:
-        """The normal lock of the volume is this sheep's, still or again: it may have been no member for a while.
+        """Checks that this sheep still has the volume's normal lock, or has regained it after rejoining.
 
         :raises VdiLocked: another sheep has it now, or had it since.
         """
@@ -114,7 +114,7 @@ class Locks:
         return Response()
 
     async def give_up(self, vid: int) -> None:
-        """This sheep does not want its normal lock any more: it is gone, or goes as soon as the cluster can be told."""
+        """Releases this sheep's normal lock, now or as soon as the cluster can be reached."""
         if not self.enforced:
             return
         try:
@@ -123,7 +123,7 @@ class Locks:
             logger.info("the lock of vid=%x will be released later: %s", vid, error)
             known = self._state.vdis.get(vid)
             if known is not None and not self._membership.admitted:
-                # What the table says is what we shall claim when we join again.
+                # This sheep claims the locks in its table when it rejoins.
                 self._state.vdis.put(known.release(self._state.me.id, LockType.NORMAL, own=True))
             if not self._given_up:
                 self._spawn(self._release_later)
@@ -210,7 +210,7 @@ class Locks:
     # ---- membership
 
     def _returned(self, node: NodeId, known: Sequence[VdiState]) -> None:
-        """On every member, when ``node`` becomes one again and says what it knows."""
+        """Restores the locks that a rejoining node claims. It runs on every member."""
         vdis, moved = self._state.vdis, self._vdis.steps.moved_locks
         locks = []
         for state in known:

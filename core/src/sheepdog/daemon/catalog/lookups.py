@@ -123,7 +123,7 @@ class Lookups:
                 await self.half_done.complete(lock, half.vid, half.pending)
 
     def _in_between(self) -> bool:
-        """Names may mean what they will not mean in a moment."""
+        """Whether an unfinished operation may be about to change what a name means."""
         return bool(self.half_done.known) or any(map(self.settings.of, self.settlers))
 
     async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
@@ -148,7 +148,7 @@ class Lookups:
             return (await self.lookup(lock, name, tag, snap_id)).found()
 
     def refuse_incomplete(self, name: bytes, tag: bytes, snap_id: int) -> None:
-        """No client is shown a volume that is being filled. Its snapshots are complete.
+        """Refuses a volume that is being filled. Its snapshots are complete.
 
         :raises VdiLocked: this is one; the message says why.
         """

@@ -41,7 +41,7 @@ Lessee: TypeAlias = tuple[NodeId, Party]
 
 
 class MapLeases:
-    """The table, and those who wait here."""
+    """The table of map leases, and the local parties that wait for one."""
 
     def __init__(self, state: SheepState, sequencer: Sequencer, membership: Membership) -> None:
         self._state = state
@@ -49,7 +49,7 @@ class MapLeases:
         self._queues: dict[int, list[Lessee]] = {}  # the first has the lease, the others wait
         self._got = 0
         self._ours: dict[tuple[int, Party], int] = {}  # what this sheep has, numbered
-        self._giving: set[tuple[int, Party]] = set()  # on their way back: the table still says that they are ours
+        self._giving: set[tuple[int, Party]] = set()  # being released, while the table still lists this sheep
         self._turns: dict[tuple[int, Party], anyio.Event] = {}
         self.listeners: dict[Party, MapLeaseListener] = {}
         sequencer.register(TAKEN, self._apply_taken)
@@ -60,7 +60,7 @@ class MapLeases:
     # ---- here
 
     def right(self, vid: int, party: Party) -> int:
-        """0 without the lease; else a number that is another one each time that the party got it."""
+        """0 without the lease, or else a number that changes each time the party gets it."""
         return self._ours.get((vid, party), 0)
 
     def contended(self, vid: int, party: Party) -> bool:
@@ -68,9 +68,9 @@ class MapLeases:
         return (vid, party) in self._ours and len(self._queues.get(vid, ())) > 1
 
     async def take(self, vid: int, party: Party, *, wait: bool = True) -> bool:
-        """The party has the lease. With ``wait`` off: if it can have it at once.
+        """Acquires the lease for the party. Without ``wait``, returns False if it is not free.
 
-        :raises VdiNotFound: nothing of that number can be changed.
+        :raises VdiNotFound: the vid is a snapshot or deleted.
         :raises SessionLost: this sheep left the cluster.
         :raises ClusterUnavailable: it is no member.
         """
@@ -80,7 +80,7 @@ class MapLeases:
                 await self._turn(key)
                 continue
             await self._sequencer.submit(TAKEN, vid=vid, party=int(party), wait=wait)
-            # What is ours by that may be on its way back by now, because another caller here had it.
+            # Another local caller may already be releasing the lease that this request has got.
             if key not in self._ours and not wait:
                 return False
             while key not in self._ours and (self._state.me.id, party) in self._queues.get(vid, ()):
@@ -88,11 +88,11 @@ class MapLeases:
         return True
 
     async def _turn(self, key: tuple[int, Party]) -> None:
-        """Something has changed for the party."""
+        """Waits for a change of the party's lease."""
         await self._turns.setdefault(key, anyio.Event()).wait()
 
     async def give(self, vid: int, party: Party) -> None:
-        """The next has the lease, however long the cluster service takes for that; harmless without one."""
+        """Releases the lease, however long the cluster driver takes for that. It does nothing without one."""
         if self._ours.pop((vid, party), 0):
             self._giving.add((vid, party))
             try:
@@ -107,9 +107,9 @@ class MapLeases:
                 await self._sequencer.submit(GIVEN, vid=vid, party=int(party))
                 return
             except SessionLost:
-                return  # who leaves has no lease any more
+                return  # a sheep that leaves loses its leases anyway
             except ClusterUnavailable:
-                # No local party has heard of it: the others would wait for ever.
+                # The release was not delivered. Without a retry, the others would wait for ever.
                 await anyio.sleep(RETRY_S)
 
     # ---- on every member alike
@@ -140,7 +140,7 @@ class MapLeases:
                 self._drop(vid, (node, party))
 
     def retired(self, vid: int, heir: int) -> None:
-        """The volume goes on as ``heir``, and who had the lease has it there."""
+        """Moves the lease and its queue to ``heir``, the new working volume."""
         queue = self._queues.pop(vid, None)
         if queue:
             self._queues[heir] = queue
@@ -148,12 +148,12 @@ class MapLeases:
         self._forget(vid)
 
     def deleted(self, vid: int) -> None:
-        """There is no map any more."""
+        """Drops the lease and the queue of a deleted volume."""
         self._queues.pop(vid, None)
         self._forget(vid)
 
     def _look(self, vid: int) -> None:
-        """What the queue means for us."""
+        """Takes the lease if a local party is first in the queue, and tells that party if others wait."""
         queue = self._queues[vid]
         if not queue:
             del self._queues[vid]

@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 PREPARE = "vdi.prepare"  # a child gets its number; the volume it is split off becomes a snapshot
 CREATED = "vdi.created"
-UNDONE = "vdi.undone"  # takes PREPARE back
+UNDONE = "vdi.undone"  # rolls PREPARE back
 DELETED = "vdi.deleted"
 
 READS_AT_ONCE = 32
@@ -47,7 +47,7 @@ RETRY_S = 1.0
 
 @dataclass(eq=False, repr=False)
 class PendingChildren:
-    """What a crashed sheep left is settled here.
+    """Completes or rolls back the children that a crashed sheep has left unfinished.
 
     :param _retire: the volume is a snapshot from now on, on this member.
     """
@@ -95,7 +95,7 @@ class PendingChildren:
                 await self.complete(lock, vid, pending)
 
     async def _settle_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
-        """If an inode is missing, none was completed: all are taken back."""
+        """Rolls the whole group back if an inode is missing, because none of it can have been completed then."""
         for vid in group:
             try:
                 await read_pending(self._objects, vid)
@@ -108,7 +108,7 @@ class PendingChildren:
                 return
 
     async def complete(self, lock: ClusterLock, vid: int, pending: PendingChild) -> None:
-        """What is left to do of the child is done. A clone whose snapshot has gone since an outage is deleted."""
+        """Does the child's remaining steps. A clone whose snapshot was deleted since an outage is deleted too."""
         if not pending.retired and vid not in self.known and await self._children.has_lost_base(vid, pending):
             logger.warning("the creation of vid=%x was interrupted and its base is gone, deleting it", vid)
             header, _ = await read_pending(self._objects, vid)
@@ -126,7 +126,7 @@ class PendingChildren:
         await lock.change(CREATED, vid=vid, base=pending.base, retired=pending.retired, state=state)
 
     async def complete_children(self, lock: ClusterLock, base: int) -> bool:
-        """The counts of ``base`` include its children, and may change. False if the inode of one cannot be read."""
+        """Completes the children of ``base``, so that its counts may change. False if a child's inode is unreadable."""
         vdis = self._state.vdis
         marks: dict[int, PendingChild | None] = {}
 
@@ -147,12 +147,12 @@ class PendingChildren:
         return len(marks) == len(vids)
 
     async def undo(self, lock: ClusterLock, vid: int, retired: int) -> None:
-        """The child is forgotten, and the volume that was to become a snapshot is writable unless it is one by now."""
+        """Forgets the child, and makes the retiring volume writable unless its inode says that it is a snapshot."""
         writable = bool(retired) and not (await read_pending(self._objects, retired))[0].is_snapshot
         await lock.change(UNDONE, vid=vid, retired=retired if writable else 0)
 
     async def take_back(self, lock: ClusterLock, vid: int) -> None:
-        """As ``undo``, of a child that may have an inode, and nothing that refers to it."""
+        """As ``undo``, for a child that may already have an inode to which nothing refers."""
         with suppress(ObjectNotFound):
             await self._objects.remove(inode_oid(vid))
         await self.undo(lock, vid, self.known[vid][1])
@@ -166,7 +166,7 @@ class PendingChildren:
             self._groups[vid] = tuple(group)
 
     def ended(self, vid: int) -> bool:
-        """Whether it was half done. Now it is not."""
+        """Stops tracking the child, and returns whether it was unfinished."""
         self._groups.pop(vid, None)
         return self.known.pop(vid, None) is not None
 

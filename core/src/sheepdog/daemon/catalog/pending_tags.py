@@ -25,7 +25,7 @@ class SentTags:
         self._sent: OrderedDict[int, list[tuple[float, bytes, int]]] = OrderedDict()
 
     def put(self, vid: int, tag: bytes, connection: int = 0) -> None:
-        """The client on the connection of that number has set that tag for the next snapshot of the volume."""
+        """Records the tag that the client on that connection has set for the volume's next snapshot."""
         self._sent.setdefault(vid, []).append((self._clock.monotonic(), tag, connection))
         self._sent.move_to_end(vid)
         while len(self._sent) > VOLUMES_MAX:

@@ -56,7 +56,7 @@ def choose(servers: Sequence[Server], volume: UUID, own: Sequence[Server]) -> li
 
 
 class Portals:
-    """Keeps what the members have told about their portals, and serves the command ``nvme-target``."""
+    """Caches the portals that the members have reported, and serves the command ``nvme-target``."""
 
     def __init__(
         self, state: SheepState, membership: Membership, ask: Callable[[], Awaitable[Mapping[NodeId, Sequence[str]]]]
@@ -82,7 +82,7 @@ class Portals:
         self._asked = -math.inf
 
     async def servers(self, age_s: float = FRESH_S) -> Sequence[Server]:
-        """The members that serve NVMe. A silent member keeps the portals that it has told before."""
+        """The members that serve NVMe. A silent member keeps the portals that it has reported before."""
         since = anyio.current_time() - age_s
         async with self._asking:
             if self._asked <= since or self._members != self._state.members:

@@ -37,7 +37,7 @@ _OF_CREATIONS = (IDENTITY, LABELS, LIMIT, CACHE, INCOMPLETE)
 
 
 class Renames:
-    """Of one sheep."""
+    """Renames volumes, and applies renames on every member."""
 
     def __init__(self, vdis: Vdis, attributes: ObjectSearch, spawn: Spawn) -> None:
         self._vdis = vdis
@@ -52,11 +52,11 @@ class Renames:
         vdis.settlers[RENAMING] = self._settle
 
     async def rename(self, name: bytes, target: bytes, vid: int = 0) -> None:
-        """The volume and its snapshots are called ``target``.
+        """Renames the volume and its snapshots to ``target``.
 
-        :param vid: that the volume must have; 0 for any.
-        :raises VdiExists: others are called so.
-        :raises SheepdogError: nothing has changed, or it will be ended by the next holder of the lock.
+        :param vid: the vid that the volume must have; 0 for any.
+        :raises VdiExists: another volume or snapshot has that name.
+        :raises SheepdogError: nothing has changed, or the next operation under the lock completes the rename.
         """
         vdis = self._vdis
         if not target or len(target) >= NAME_BYTES or b"\0" in target:
@@ -110,7 +110,7 @@ class Renames:
         await self._move_attributes(name, target)
         await lock.change(RENAME, old=name, new=target, vids=vids)
 
-    # ---- attributes: they lie where the hash of the name says
+    # ---- attributes, which are stored under the hash of the volume's name
 
     async def _move_attributes(self, name: bytes, target: bytes) -> None:
         objects = self._vdis.objects
@@ -126,7 +126,7 @@ class Renames:
             await objects.write(oid, 0, b"\0")
 
     async def _free(self, wanted: Attribute, place: int) -> bool:
-        """The slot has nothing, or what was moved there before."""
+        """Whether the slot is empty, or has this attribute from an earlier attempt."""
         try:
             data = await self._vdis.objects.read(wanted.oid_at(place), 0, ATTRIBUTE_BYTES)
         except ObjectNotFound:

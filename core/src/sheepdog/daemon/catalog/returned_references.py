@@ -51,7 +51,7 @@ async def read_pairs(objects: Objects, vid: int, first: int, count: int) -> memo
 
 
 class ReturnedReferences:
-    """Of the deleted volumes that one sheep frees."""
+    """Returns the references of the deleted volumes that one sheep frees."""
 
     def __init__(self, state: SheepState, sequencer: Sequencer, objects: Objects, half_done: PendingChildren) -> None:
         self._state = state
@@ -60,7 +60,7 @@ class ReturnedReferences:
         self._half_done = half_done
 
     async def give_back(self, header: InodeHeader, wanted: Callable[[], bool]) -> None:
-        """The parent has all references of the deleted volume that it can take. The rest is left to the ledgers.
+        """Returns to the parent all references of the deleted volume that it can take. The rest is left to the ledgers.
 
         :param wanted: false when the volume is not to be freed now, or its parent's map may be being cleared.
         """

@@ -39,7 +39,7 @@ class Keys(StrEnum):
 
 
 async def keep_keys(objects: Objects, former: InodeHeader | None, new: InodeHeader) -> Keys:
-    """The new working volume has the passphrases of the former one, where that is possible.
+    """Gives the new working volume the passphrases of the former one, where that is possible.
 
     The header's map entries change in one write at the end, so a failure leaves the snapshot's header whole.
     """
@@ -77,7 +77,7 @@ async def _header(objects: Objects, volume: InodeHeader) -> Header | None:
 
 
 async def _copy(objects: Objects, source: InodeHeader, target: InodeHeader, length: int) -> None:
-    """The first ``length`` bytes of the target are those of the source."""
+    """Copies the first ``length`` bytes of the source to the target."""
     size, count = 1 << target.block_size_shift, object_count(length, target.block_size_shift)
     wanted, before = await _owners(objects, source, count), await _owners(objects, target, count)
     after = array("I", before)

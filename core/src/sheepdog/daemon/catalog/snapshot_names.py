@@ -20,14 +20,14 @@ class SnapshotNames:
 
     def __init__(self) -> None:
         self.headers: dict[int, InodeHeader] = {}
-        """Nothing else in them is true."""
+        """By vid. Only the name, the tag and the ids in these headers are valid."""
         self.changes = 0
-        """Grows when something is forgotten: what was read before is not to be learnt after."""
+        """Grows with each invalidation, so that a header that was read before it is not cached after it."""
 
     def learn(self, vdis: VdiTable, vid: int, header: InodeHeader, changes: int) -> None:
-        """The inode of the volume was read, and is complete.
+        """Caches the header of a complete inode that was just read.
 
-        :param changes: as ``changes`` was before that.
+        :param changes: the value of ``changes`` before the read.
         """
         if changes != self.changes or not header.is_snapshot or not vdis.readonly(vid) or vid in vdis.deleted:
             return
@@ -38,11 +38,11 @@ class SnapshotNames:
         self.headers[vid] = InodeHeader(name, header.tag, snap_ctime=1, snap_id=header.snap_id, vdi_id=vid)
 
     def forget(self, vid: int) -> None:
-        """The volume was changed, is another one, or none."""
+        """Invalidates the entry of a vid that was changed, reused or freed."""
         self.changes += 1
         self.headers.pop(vid, None)
 
     def clear(self) -> None:
-        """All volumes may be others."""
+        """Invalidates all entries."""
         self.changes += 1
         self.headers.clear()

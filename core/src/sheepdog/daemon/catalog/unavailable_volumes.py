@@ -55,7 +55,7 @@ async def find_volume(
     snap_id: int,
     known: Mapping[int, InodeHeader],
 ) -> LookupResult:
-    """What the name means, be it readable or not.
+    """Looks up a name, even if its volume is unreadable.
 
     :param read: the header of a volume.
     :param known: headers that need not be read, as far as a search looks at them.
@@ -101,7 +101,7 @@ async def find_volume(
 
 
 class Absence:
-    """Tells of volumes whose inode a client could not read."""
+    """Reports on volumes whose inode a client could not read."""
 
     def __init__(self, state: SheepState, membership: Membership) -> None:
         self._state = state
@@ -122,7 +122,7 @@ class Absence:
         return sized(request, cbor2.dumps({"volumes": [volume._asdict() for volume in told]}))
 
     async def away(self, vids: Sequence[int]) -> list[AbsentVdi]:
-        """Those of the volumes that this sheep knows something of."""
+        """The reports on those of the volumes that are in this sheep's table."""
         told = []
         rings: list[Ring] = []
         for vid in vids:

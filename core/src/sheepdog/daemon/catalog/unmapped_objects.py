@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class UnmappedObjects:
-    """Of one sheep."""
+    """Finds and frees those objects."""
 
     def __init__(self, vdis: Vdis, search: ObjectSearch, spawn: Spawn) -> None:
         """:param search: for data objects."""
@@ -31,12 +31,12 @@ class UnmappedObjects:
         self._spawn = spawn
 
     async def free(self, vid: int, heir: InodeHeader | None = None) -> None:
-        """In the background, all objects of the incomplete volume that was just deleted go.
+        """Frees all objects of an incomplete volume that was just deleted, in the background.
 
         :param heir: a new volume on top of it, whose objects stay. Call this under the lock.
         """
         if self._vdis.state.flags & ClusterFlag.RECYCLE_VID:
-            return  # the number may be given again during the search; the objects go when it is given back
+            return  # the vid may be reused during the search; its recycling frees the objects
         kept: set[int] = set()
         if heir is not None and heir.objects:
             entries = await self._vdis.objects.read(inode_oid(heir.vdi_id), MAP_OFFSET, heir.objects * MAP_ENTRY_BYTES)

@@ -1,11 +1,11 @@
 """Volumes: creation, snapshot, clone, rollback, deletion and lookup.
 
-Every change runs under the cluster-wide lock (``ClusterLock``), and its last broadcast carries the result to
+Each change runs under the cluster-wide lock (``ClusterLock``), and its last broadcast carries the result to
 all members. The client is answered after a barrier, so an acknowledged change is visible through every gateway.
 
-Making a child of a volume changes several objects, in an order that survives a crash after any step (``vdi_child``).
-All members track unfinished children (``pending_children``), and a mark in the child's inode covers a crash of all of
-them. The next operation under the lock resolves these first.
+Making a child of a volume changes several objects, in a sequence that survives a crash after any step (``vdi_child``).
+All members track unfinished children (``pending_children``), and a mark in the child's inode covers a crash of all
+members. The next operation under the lock resolves these first.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Vdis(Lookups):
         jobs: Runner,
     ) -> None:
         """
-        :param bind: ``await bind(policy)``: every member knows what that policy byte means; or it raises.
+        :param bind: records the plugin of a policy byte on every member, or raises.
         :param with_unit: adds the stripe unit that new volumes get.
         :param use_class: prepares a disk class for a volume that needs so many zones, or raises.
         """
@@ -133,8 +133,9 @@ class Vdis(Lookups):
         prepare: Callable[[ClusterLock], Awaitable[None]] | None = None,
         disk_class: str | None = None,
     ) -> tuple[InodeHeader, int]:
-        """The volume that is wanted exists. Returns its header, and the number of the snapshot that was made on the way
-        if the client cannot know it.
+        """Creates the requested volume.
+
+        Returns its header, and the vid of the snapshot that was taken for it if the client cannot know that vid.
 
         :param tag: of the snapshot, if not the one that a client has set.
         :param prepare: runs first under the lock, and may refuse by raising.
@@ -153,17 +154,17 @@ class Vdis(Lookups):
                 working, now = result.found()
                 tag = self.tags.take(wanted.base_vdi_id, ASKED_OVER.get()) if tag is None else tag
                 if wanted.base_vdi_id != working and tag is not None:
-                    # The client set the tag when its base was the working volume, which it means: what was written
-                    # since another client's snapshot belongs to the volume, too.
+                    # The client set the tag while its base was the working volume, so it means the working volume. That
+                    # includes what was written since another client's snapshot.
                     wanted = replace(wanted, base_vdi_id=working, copies=now.nr_copies, copy_policy=now.copy_policy)
                     snapshot = working
                 if wanted.base_vdi_id == working:
-                    # It may have grown since the client looked.
+                    # It may have grown since the client read its inode.
                     wanted = replace(wanted, vdi_size=max(wanted.vdi_size, now.vdi_size))
                     if tag is not None:
                         await self.set_tag(lock, now, tag)
                 else:
-                    self.tags.take(working)  # it stands in the inode of what becomes a snapshot now
+                    self.tags.take(working)  # the tag is already in the inode that becomes a snapshot
                 header = await self._new_child(lock, wanted, name, result, working)
             elif result.outcome is LookupOutcome.FOUND:
                 raise VdiExists(
@@ -181,7 +182,7 @@ class Vdis(Lookups):
         return header, snapshot
 
     async def set_tag(self, lock: ClusterLock, working: InodeHeader, tag: bytes) -> None:
-        """The volume has the tag that it is to have as a snapshot, whatever others wrote there meanwhile.
+        """Writes the tag that the volume will have as a snapshot, over any that another client has set meanwhile.
 
         :raises VdiExists: another snapshot of the volume has it.
         """
@@ -247,23 +248,23 @@ class Vdis(Lookups):
             # Nothing refers to the child yet, and its base is as it was.
             await self.half_done.undo(lock, vid, working)
             raise
-        # A failure from here on leaves it half done: the next holder of the lock completes it.
+        # A failure from here on leaves it unfinished. The next operation under the lock completes it.
         await self.children.complete(vid, pending)
         done = lock.finish if last else lock.change
         await done(CREATED, vid=vid, base=base, retired=working, state=state)
         return header
 
     async def roll_back(self, lock: ClusterLock, name: bytes, snapshot: InodeHeader) -> tuple[InodeHeader, int]:
-        """The name has a new working volume on top of that snapshot. Returns its header, and the number of the former
-        working volume, 0 if there was none.
+        """Creates a new working volume of that name on top of the snapshot.
 
-        The former one is a snapshot without a tag, and the caller's to delete. So whatever happens in between, the name
-        has one working volume, and nothing is lost.
+        Returns its header, and the vid of the former working volume, or 0 if there was none. That one is now a snapshot
+        without a tag, which the caller must delete. So after an interruption at any point, the name has one working
+        volume, and nothing is lost.
         """
         result = await self.lookup(lock, name)
         working = result.vid if result.outcome is LookupOutcome.FOUND else 0
         if working:
-            # Numbers go on as if it had never been.
+            # The snapshot ids continue as if the former working volume had never existed.
             result = await self.lookup(lock, name, without=working)
             # A client may have left a tag there, for a snapshot that never came about.
             await self.objects.write(inode_oid(working), TAG_OFFSET, bytes(NAME_BYTES))
@@ -291,7 +292,7 @@ class Vdis(Lookups):
         )
 
     async def alter_copies(self, vid: int, copies: int, shift: int) -> None:
-        """Placement and recovery use another number of copies from now on, and the inode says so.
+        """Changes the number of copies, in the inode and for placement and recovery.
 
         :raises ReadOnlyObject: the volume is a snapshot.
         """
@@ -320,7 +321,7 @@ class Vdis(Lookups):
         return Response(variant=VdiResponse(vid).pack())
 
     async def discard_obj(self, request: Request) -> Response:
-        """DISCARD_OBJ: one data object is given up by its volume. Also SUCCESS when it was not allocated."""
+        """DISCARD_OBJ: frees one data object of a volume. It also succeeds if the object was not allocated."""
         oid = request.oid
         vid, index = vid_of(oid), index_of(oid)
         if not is_data(oid):

@@ -182,7 +182,7 @@ class ChildMaker:
         return None if continues else inherited if wanted is None else wanted
 
     async def create_volume(self, header: InodeHeader, new: VdiState) -> None:
-        """The inode of a volume without parent exists.
+        """Creates the inode of a volume without a parent.
 
         :raises RequestError: VDI_WRITE; the inode may exist, which no lookup sees.
         """
@@ -199,7 +199,7 @@ class ChildMaker:
         return InodeHeader.unpack(await self._read_base(base, 0, FIELDS_BYTES))
 
     async def create_pending(self, header: InodeHeader, base: int, retired: int) -> PendingChild:
-        """Step 1: the child's inode exists, with its mark and without references.
+        """Step 1: creates the child's inode, with its mark and without references.
 
         :raises RequestError: BASE_VDI_READ or VDI_WRITE; nothing refers to the child.
         """

@@ -42,7 +42,7 @@ REST_S_MAX = 0.1  # after each of them
 
 
 class Reclaimer:
-    """Frees what volumes hold."""
+    """Frees the objects of volumes."""
 
     def __init__(self, objects: Objects, anchor_record: Callable[[int], bytes]) -> None:
         self._anchor_record = anchor_record
@@ -62,10 +62,10 @@ class Reclaimer:
     async def reclaim(
         self, header: InodeHeader, *, batch: int = 0, pause_s: float = 0, wanted: Callable[[], bool] = always
     ) -> None:
-        """The volume refers to no object any more, unless ``wanted()`` was false in between.
+        """Drops all references of the volume, unless ``wanted()`` becomes false.
 
-        :param batch: map entries cleared by one write, 0 for as many as is usual.
-        :param pause_s: between two of them; at least as long as one takes, so that guests get on meanwhile.
+        :param batch: map entries cleared by one write, 0 for the default.
+        :param pause_s: the shortest pause between two writes. It grows with their duration, so that guests can work.
         """
         if header.is_hypervolume:
             await self._reclaim_tree(header, wanted)
@@ -121,7 +121,7 @@ class Reclaimer:
             await self._remove(oid)
 
     async def discard_from_tree(self, vid: int, index: int, host: str) -> None:
-        """A hypervolume gives up one data object: its entry in the tree says so, and the object goes.
+        """Frees one data object of a hypervolume: clears its entry in the tree, and removes the object.
 
         :param host: of the client that asks, as ``Objects.write`` takes it.
         """
@@ -155,14 +155,14 @@ class Reclaimer:
         try:
             await self._objects.remove(oid, host=host)
         except ObjectNotFound:
-            pass  # never written, or an earlier deletion was interrupted behind it
+            pass  # never written, or removed by an earlier, interrupted deletion
 
     async def unname(self, vid: int) -> None:
-        """The inode says that the volume is deleted, and with its size that it still holds something."""
+        """Clears the name in the inode. The remaining size shows that the volume's objects are not freed yet."""
         await self._objects.write(inode_oid(vid), 0, bytes(NAME_BYTES))
 
     async def wipe(self, vid: int, header: InodeHeader) -> None:
-        """The inode says that the volume is deleted, and is small.
+        """Replaces the inode with a tombstone.
 
         The map was cleared by ``reclaim`` or the client, and its references with it.
         """
@@ -170,7 +170,7 @@ class Reclaimer:
 
 
 def forget_locally(store: ObjectStore, vids: frozenset[int]) -> None:
-    """No object of these volumes is stored here. Runs on a worker thread.
+    """Removes all local objects of these volumes. Runs on a worker thread.
 
     Attributes stay: the number in their ids is the hash of a name, not a volume.
     """

@@ -31,7 +31,7 @@ CHANGED = "vdi.changed"  # the header of a volume: each sheep that caches it rea
 
 
 class VdiSteps:
-    """Keeps the volume table, and tells the open volumes of this node what has become of them."""
+    """Updates the volume table, and tells the open volumes of this node about each change."""
 
     def __init__(
         self, lookups: Lookups, membership: Membership, backend: Backend, map_leases: MapLeases, deletions: Deletions
@@ -107,9 +107,9 @@ class VdiSteps:
         self._deletions.began(vid, fields, sender)
 
     def _gone(self, vid: int, name: bytes) -> None:
-        """The volume does not exist any more, also for clients that have it open or locked.
+        """Marks the volume as deleted, and closes it for the clients that have it open or locked.
 
-        :param name: that no volume has any more, if there is one.
+        :param name: the name that no volume has any more, or empty.
         """
         self._state.vdis.mark_deleted(vid)
         self.close(vid, name)
@@ -174,7 +174,7 @@ class VdiSteps:
         self.opened.retiring(vid)
 
     def _move_lock(self, source: int, target: int) -> None:
-        """A client that holds a normal lock goes on with the working volume, so its lock does too.
+        """Moves a normal lock to the new working volume, with which its client continues.
 
         Shared locks stay: their users lock the new volume themselves when they learn of the snapshot.
         """
@@ -184,9 +184,9 @@ class VdiSteps:
     # ---- state transfer
 
     async def make_known(self, states: Sequence[VdiState]) -> None:
-        """The cluster knows these volumes, too. Only this sheep has heard of them, of all that are there."""
+        """Announces to the cluster the volumes that no other member knows."""
         if self._state.flags & ClusterFlag.RECYCLE_VID:
-            return  # it may have given their numbers back in our absence
+            return  # the cluster may have recycled their vids while this sheep was away
         for state in states:
             async with self._sequencer.exclusive() as lock:
                 if state.vid not in self._state.vdis.in_use:

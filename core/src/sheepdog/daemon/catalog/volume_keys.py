@@ -41,12 +41,12 @@ class VolumeKeys:
         self._one_at_a_time = anyio.Lock()  # each takes 64 MiB, and many are opened at once after a restart
 
     def give(self, mark: bytes, key: bytes) -> None:
-        """The sheep has the key of volumes with that mark. Whether it is theirs is seen when one is opened."""
+        """Stores the key of the volumes with that mark. It is verified when one is opened."""
         if len(self._keys) < KEYS_MAX:
             self._keys[mark] = key
 
     def forget(self, mark: bytes) -> None:
-        """The sheep has it no more. Volumes that are open stay so."""
+        """Forgets the key. Volumes that are open stay open."""
         self._keys.pop(mark, None)
 
     def has(self, mark: bytes) -> bool:

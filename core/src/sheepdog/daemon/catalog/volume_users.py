@@ -25,13 +25,13 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-ANSWER_S = 5.0  # a member that is silent for longer has no say
+ANSWER_S = 5.0  # a member that is silent for longer is ignored
 NAMED_MAX = 16  # per sheep, so that an answer is short
 
 
 @dataclass(eq=False, repr=False)
 class Users:
-    """Both sides of the question.
+    """Asks the other sheep for their clients, and answers them.
 
     :param _here: names the clients that have a volume open through this sheep.
     """
