@@ -1,5 +1,5 @@
-"""What the sheep agree on: members, epochs, and changes that only one of them makes at a time.
+"""The state that all sheep agree on: members, epochs, and changes under the cluster-wide lock.
 
-From outside: ``membership.Membership``, ``sequencer.Sequencer`` and ``barrier.Barrier``.
-May use ``runtime``; disks and other sheep are reached by ``interfaces``.
+Other packages use ``membership.Membership``, ``sequencer.Sequencer`` and ``barrier.Barrier``. This package may use
+``runtime``. It reaches disks and other sheep through ``interfaces``.
 """

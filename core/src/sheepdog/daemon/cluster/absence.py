@@ -1,7 +1,7 @@
-"""Before a sheep joins: whether the cluster went on without it.
+"""Finds out, before a sheep joins, whether the cluster has continued without it.
 
-If it did, what the sheep holds may be outdated and has to be marked stale. Nobody waits for a sheep that is no member,
-so this is the time to do it: once it takes part, the others' requests wait for each step of it.
+If it has, the sheep's shards may be outdated and must be marked stale. This is the time for that, because no request
+waits for a sheep that is not a member. After the join, the others' requests would wait for each step.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MANY_OBJECTS = 1000
 
 
 class Absence:
-    """Questions to the members of the newest epoch that this sheep knows."""
+    """Queries the members of the newest epoch that this sheep knows."""
 
     def __init__(self, state: SheepState, log: EpochLog, peers: PeerCaller, backend: Backend, clock: Clock) -> None:
         self._state = state
@@ -42,7 +42,7 @@ class Absence:
         self._clock = clock
 
     async def mark_stale(self, members: Sequence[Node], noticed_s: float) -> None:
-        """Marks the outdated shards stale if the cluster has gone on without this sheep. No node waits for that yet.
+        """Marks the outdated shards stale if the cluster has continued without this sheep. No node waits for that yet.
 
         The parameters are those of ``_missed``.
         """
@@ -58,10 +58,10 @@ class Absence:
         return await self._backend.use(lambda store: next(islice(store.keys(), MANY_OBJECTS, None), None) is not None)
 
     async def _missed(self, members: Sequence[Node], noticed_s: float) -> bool:
-        """A cluster that this sheep belongs to runs in an epoch without it.
+        """Whether this sheep's cluster runs in an epoch without it.
 
         :param members: those of the newest epoch that this sheep knows.
-        :param noticed_s: so soon the others notice that a member is gone.
+        :param noticed_s: the time in which the others notice that a member is gone.
         """
         others = [node.id for node in members if node.id != self._state.me.id][:ASKED_MAX]
         end = self._clock.monotonic() + noticed_s + NOTICED_S
@@ -77,7 +77,7 @@ class Absence:
             await anyio.sleep(LOOK_S)
 
     async def _newest(self, members: Sequence[NodeId]) -> tuple[int, list[NodeId]]:
-        """The newest epoch in which the cluster runs, and who says so; 0 when nobody does."""
+        """The newest epoch in which the cluster runs, and the nodes that report it; 0 if none does."""
         found: dict[NodeId, int] = {}
 
         async def ask(node: NodeId) -> None:

@@ -2,8 +2,7 @@
 
 The oldest admitted member judges every joiner, in the order of joining, before anything changes. An accepted joiner
 copies the state as it stood when its acceptance was delivered; every admitted member keeps such a frozen copy until
-the joiner has one, so it does not matter which of them dies. Only the one that is asked for it brings it into the form
-in which it travels.
+the joiner has one, so it does not matter which of them dies. Only the member that the joiner asks encodes its copy.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ class Member:
 
     @property
     def pending(self) -> bool:
-        """Somebody must still judge it."""
+        """Whether it has been neither admitted nor refused yet."""
         return not self.admitted and not self.refused
 
     def admit(self) -> Member:
-        """It belongs to the cluster, and what it brought is part of the state: nobody needs to remember that."""
+        """The member as admitted, without the parts of its greeting that are now in the replicated state."""
         own = {key: value for key, value in self.greeting.directory.items() if key == "report"}
         greeting = replace(self.greeting, members=(), classes=NO_CLASSES, inventory=(), unfinished=(), directory=own)
         return replace(self, admitted=True, inventory=(), greeting=greeting)
@@ -114,7 +113,7 @@ class MetadataKeeper:
         """The cluster is about to run in this epoch, and the stored copy says so."""
 
     async def store(self) -> None:
-        """This sheep has stored its copy, or has logged why it cannot."""
+        """Stores this sheep's copy, or logs why it cannot."""
 
     async def settle(self) -> None:
         """As ``store``, if a change is acknowledged only when all members have stored it."""
@@ -193,7 +192,7 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
     if state.ctime:
         auto = bool(state.flags & ClusterFlag.AUTO_VNODES)
     else:
-        # Not formatted yet, and the joiner brings a cluster: those who store already decide.
+        # The cluster is not formatted yet, and the joiner is. The storage nodes that are already members decide.
         storing = [member for member in members.values() if member.admitted and not member.greeting.gateway]
         auto = storing[0].greeting.auto_vnodes if storing else greeting.auto_vnodes
     if greeting.auto_vnodes != auto:

@@ -26,7 +26,7 @@ PATIENCE_S = 60.0  # a member that is silent for so long without being declared 
 
 
 class Barrier:
-    """Both sides of the question."""
+    """Asks the other members for their position, and answers them."""
 
     def __init__(self, membership: Membership, peers: PeerCaller, gateway: Gateway, clock: Clock) -> None:
         self._membership = membership
@@ -35,7 +35,7 @@ class Barrier:
         self._clock = clock
 
     async def wait(self) -> bool:
-        """Every member has handled all events that we had when this was called, and stored their metadata, or has left.
+        """Waits until each member has handled all events that this sheep has, and stored its metadata, or has left.
 
         Returns False if a member was silent for too long. A caller whose next step relies on the members uses
         ``confirm`` instead.
@@ -97,7 +97,7 @@ class Barrier:
             await anyio.sleep(RETRY_S)
 
     async def answer(self, request: Request) -> Response:
-        """BARRIER: SUCCESS once we have come that far, AGAIN after a while."""
+        """BARRIER: SUCCESS once this sheep has reached that position, or AGAIN after a while."""
         with anyio.move_on_after(WAIT_S):
             await self._membership.reached(request.oid)
             await self._membership.metadata.settle()

@@ -8,7 +8,7 @@ works, and every write that needs the unreachable node would wait for ever. So:
    roll call: a member that is dead or hangs never answers it, and is left to the driver. In the second, members probe
    those that they could not reach, which clears a member that merely hung. In the third, all probe all.
 3. Every member computes the same smallest set of members from the reports (``model.partition``). Those leave by
-   themselves, so they stop serving before the others go on, with any driver and without waiting for a lease.
+   themselves, so they stop serving before the others continue, with any driver and without waiting for a lease.
 4. A sheep that left joins again after it has reached all members, and they have reached it, for a hold-down time. That
    time doubles if the sheep has to leave again soon. It keeps voting meanwhile, so the members keep their quorum.
 
@@ -58,7 +58,7 @@ STEADY_S = 120.0  # as a member; then the next hold-down time is the first one a
 
 @dataclass(slots=True)
 class _Survey:
-    """Replicated. ``broken``: the paths that were reported in the present round."""
+    """The replicated state of a survey. ``broken`` has the paths that were reported in the current round."""
 
     awaited: set[NodeId]
     round: int = ROLL_CALL
@@ -67,7 +67,7 @@ class _Survey:
 
 
 class Connectivity:
-    """The part of one sheep."""
+    """Watches the data path of one sheep, and takes part in surveys."""
 
     def __init__(
         self, state: SheepState, membership: Membership, peers: PeerPool, probes: Probes, spawn: Spawn
@@ -84,7 +84,7 @@ class Connectivity:
         self._hold_down_s = HOLD_DOWN_S_FIRST
         self._returned_at = -math.inf
         self.unreachable: set[NodeId] = set()
-        """Members that do not answer the probes of this sheep. Of a sheep that has left: those that keep it out."""
+        """Members that do not answer this sheep's probes. After it has left, those that keep it from returning."""
         membership.sequencer.register(SURVEY, self._apply_survey)
         membership.sequencer.register(REPORT, self._apply_report)
         state.observe(self._state_changed)
@@ -162,7 +162,7 @@ class Connectivity:
             self._spawn(self._report, self._survey, ROLL_CALL)
 
     async def _report(self, survey: _Survey, round_: int) -> None:
-        """This sheep's part of one round."""
+        """Runs this sheep's probes for one round, and broadcasts its report."""
         epoch, me = self._state.epoch, self._state.me.id
         others = [node.id for node in self._state.members if node.id != me]
         probed = [node for node in others if round_ == EVERY_PATH or (round_ == RECHECK and node in self.unreachable)]
@@ -241,10 +241,12 @@ class Connectivity:
         self._returned_at = clock.monotonic()
 
     async def _may_return(self, known: set[NodeId]) -> bool:
-        """Whether the path to every present member works both ways. If no sheep serves, it is enough to reach one
-        that was not excluded itself: the cluster may be waiting for this sheep's vote.
+        """Whether the path to every present member works both ways.
 
-        :param known: whom to ask; members that are heard of are added.
+        If no sheep serves, it is enough to reach one that was not excluded itself, because the cluster may be waiting
+        for this sheep's vote.
+
+        :param known: the nodes to ask. Members that they report are added.
         """
         me = self._state.me.id
         contacts = await each({node: partial(self._probes.contact, node) for node in sorted(known - {me})})

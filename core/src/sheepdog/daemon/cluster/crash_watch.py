@@ -46,7 +46,7 @@ def watched(members: list[NodeId], me: NodeId) -> list[NodeId]:
 
 
 class CrashWatch:
-    """The part of one sheep."""
+    """Watches the neighbours of one sheep, and expels those whose process has died."""
 
     def __init__(
         self, state: SheepState, membership: Membership, transport: Transport, clock: Clock, spawn: Spawn

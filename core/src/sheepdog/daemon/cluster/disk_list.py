@@ -1,9 +1,9 @@
-"""What a sheep announces of its disks where vnodes belong to disks.
+"""Announces a sheep's disks, in a cluster whose vnodes belong to disks.
 
-The record of such a sheep lists its disks with their recorded sizes. When one comes, goes, fails or is weighed anew,
-the sheep announces another record; every member then begins an epoch with the new ring, and recovery moves the objects
-of the arcs that changed hands. Until that epoch stands the sheep makes do with the disks that it has, as sheep do whose
-vnodes do not belong to disks.
+The record of such a sheep lists its disks with their recorded sizes. When a disk is added, removed, fails or is
+reweighted, the sheep announces a new record. Every member then begins an epoch with the new ring, and recovery moves
+the objects whose placement has changed. Until that epoch begins, the sheep uses the disks that it has, as it does when
+vnodes belong to nodes.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class DiskList:
         self._running = False
 
     def changed(self) -> None:
-        """The cluster hears soon of the disks that there are now; nothing happens where vnodes do not belong to disks.
+        """Announces the current disks soon. It does nothing unless vnodes belong to disks.
 
-        Called on the event loop.
+        It must be called on the event loop.
         """
         if self._state.mode is not VnodeMode.DISK:
             return
@@ -55,7 +55,7 @@ class DiskList:
             self._spawn(self._announce)
 
     async def _announce(self) -> None:
-        """Tries until it is done: an announcement that was not made is missing for ever."""
+        """Retries until it succeeds, because nothing else would repeat a lost announcement."""
         seen, complained = 0, False
         while seen != self._changes:
             seen = self._changes

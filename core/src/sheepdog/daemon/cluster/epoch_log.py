@@ -1,7 +1,7 @@
 """This sheep's own record of the cluster: the config file and the log of epochs.
 
 Epochs that began while this sheep was not there are asked from other members. The times of epochs are made equal on all
-members (``stamp``), so that every sheep tells the same history.
+members (``stamp``), so that every sheep reports the same history.
 
 Two epochs can have the same number: one that an outage cut off before the other hosts had logged it, and the one in
 which those hosts continued. The metadata tells which one counts (``MetadataKeeper.supersedes``), or else the time.
@@ -47,14 +47,14 @@ class EpochLog:
         self.own_epoch = 0  # the newest epoch that this sheep took part in
         self.clean = False  # the last run ended in an orderly shutdown
         self._doubtful = 0  # logged epochs up to this one may be of a history that a forced recovery cut off
-        self._agreed: dict[int, set[NodeId]] = {}  # the members of an epoch that another log may tell differently
+        self._agreed: dict[int, set[NodeId]] = {}  # the members of an epoch on which another log may differ
         self._times: dict[int, int] = {}
         self._state = state
         self._backend = backend
         self._peers = peers
 
     async def load_config(self) -> bool:
-        """The state has the configuration of the cluster that the disks belong to. Returns whether there is one."""
+        """Loads the configuration of the disks' cluster into the state, and returns whether there is one."""
         config, state = await self._backend.executor.run(self._backend.storedir.read_config), self._state
         if config is None or not config.ctime:
             return False
@@ -83,7 +83,7 @@ class EpochLog:
         return epoch, record.nodes, record.classes
 
     async def write_config(self, *, clean: bool = False) -> None:
-        """The config file says what the state says.
+        """Writes the state's configuration to the config file.
 
         :param clean: this is a clean shutdown.
         """
@@ -110,7 +110,7 @@ class EpochLog:
         await self._backend.convert()  # the sheep may just have learned that its cluster is thin
 
     async def become_thin(self) -> None:
-        """The cluster is thin for good."""
+        """Makes the cluster thin, which is permanent."""
         state = self._state
         if not state.thin:
             state.flags |= ClusterFlag.THIN
@@ -125,7 +125,7 @@ class EpochLog:
         await self._backend.executor.run(partial(self._backend.storedir.write_epoch, epoch, record))
 
     async def write(self, epoch: int, nodes: tuple[Node, ...], time: int, classes: ClassMap) -> None:
-        """``epoch`` is logged; this sheep takes part in it."""
+        """Logs ``epoch``, in which this sheep takes part."""
         await self._store(epoch, EpochRecord(nodes, time, classes))
         self._times[epoch] = time
         self.own_epoch = epoch
@@ -138,7 +138,7 @@ class EpochLog:
         return epoch_after(greeting.epoch, epoch)
 
     async def catch_up(self, before: tuple[Node, ...], epoch: int, *, lifted: bool, gateway: bool) -> None:
-        """Makes the directory one of the running cluster. What it holds of a missed epoch or another cluster goes.
+        """Aligns the directory with the running cluster: marks outdated shards stale, or erases another cluster's.
 
         :param before: the members of the epoch whose data is valid.
         :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
@@ -151,18 +151,18 @@ class EpochLog:
                     # Recovery would take our shards for those of the cluster's epoch with that number.
                     await self.forget(valid - 1)
                     self.own_epoch = valid - 1
-                # We missed an epoch: what we hold may be outdated, but others may need it.
+                # This sheep has missed an epoch. Its shards may be outdated, but others may need them.
                 await backend.recovery.retire_outdated(self.own_epoch, before, epoch)
             await self.forget(epoch)
             self._agreed = {valid: _ids(before)}
         else:
             await self.forget(0)
             if not gateway:
-                await backend.switch(state.store_name)  # and whatever was on the disks is gone
+                await backend.switch(state.store_name)  # this erases the disks
         await self.write_config()
 
     async def forget(self, after: int) -> None:
-        """No epoch above ``after`` is logged."""
+        """Removes the epochs above ``after`` from the log."""
         storedir = self._backend.storedir
         await self._backend.executor.run(partial(storedir.remove_epochs, after))
         self._doubtful, self._agreed = min(self.own_epoch, after), {}
@@ -175,7 +175,7 @@ class EpochLog:
         return self._times.get(epoch, 0)
 
     def learn_time(self, epoch: int, time: int) -> None:
-        """``epoch`` began at ``time``, says a member of it."""
+        """Records that ``epoch`` began at ``time``, as one of its members has reported."""
         if time:
             self._times[epoch] = time
 
@@ -184,7 +184,7 @@ class EpochLog:
         return [[number, self._times[number]] for number in sorted(self._times)[-STAMPED_EPOCHS:]]
 
     async def stamped(self, entries: Any) -> None:
-        """The times that another member states become ours.
+        """Adopts the times that another member has broadcast.
 
         :raises ProtocolError: they are malformed.
         """
@@ -202,7 +202,7 @@ class EpochLog:
     # ---- history
 
     async def complete(self, members: Sequence[NodeId]) -> None:
-        """Every epoch up to the current one that some member can tell of is logged here.
+        """Fetches the missing epochs, up to the current one, from the members that have logged them.
 
         :param members: whom to ask, the likeliest to know first.
         """
@@ -227,9 +227,9 @@ class EpochLog:
             logger.warning("older epochs could not be fetched: %s", error)
 
     async def _compare(self, members: Sequence[NodeId]) -> None:
-        """Logged epochs that other members tell differently are replaced, until some in a row are the same.
+        """Replaces the logged epochs on which other members differ, until several in a row agree.
 
-        Of our last ones we may have left too soon to be told the times, and one of these may be right by chance.
+        This sheep may have left too soon to get the times of its last epochs, and one of those may agree by chance.
         """
         same = 0
         while self._doubtful and members:
@@ -251,7 +251,7 @@ class EpochLog:
             self._doubtful = epoch - 1
 
     async def ring(self, epoch: int, members: Sequence[NodeId]) -> Ring | None:
-        """The ring of an epoch as it was logged here or at a member; ``None`` when nobody knows it."""
+        """The ring of an epoch, from this log or a member's; ``None`` if no log has it."""
         record = await self.read(epoch)
         if record is None:
             record = await self.fetch(members, epoch)

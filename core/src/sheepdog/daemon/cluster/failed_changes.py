@@ -32,13 +32,13 @@ from sheepdog.model.node import NodeId
 
 ANSWER_S = 5.0  # beyond the time in which the driver notices a dead member
 AWAY_S = 1.0, 60.0  # before a member joins again: the first time, and at most
-HOLD_S = 10.0, 3600.0  # in which a change is not sent: the same
+HOLD_S = 10.0, 3600.0  # in which a change is not sent: the first time, and at most
 STEADY_S = 600.0  # after the end of a pause; then the next one is the shortest again
 
 
 @dataclass(slots=True)
 class _Pauses:
-    """Each is twice as long as the one before."""
+    """A series of pauses, each twice as long as the one before."""
 
     first_s: float
     most_s: float
@@ -54,7 +54,7 @@ class _Pauses:
 
 
 class FailedChanges:
-    """The part of one sheep. The handler of the session's events calls it."""
+    """Handles failed changes on one sheep. The handler of the session's events calls it."""
 
     def __init__(self, session: SessionKeeper, sequencer: Sequencer, others: Callable[[], Sequence[NodeId]]) -> None:
         """:param others: the admitted members but this one."""
@@ -98,7 +98,7 @@ class FailedChanges:
         await anyio.sleep_forever()  # the change must not count as handled
 
     async def _hear(self, others: set[NodeId], failed: set[NodeId]) -> None:
-        """Waits for the word of each of ``others``. Adds to ``failed``, and removes those that leave without one."""
+        """Waits for the report of each of ``others``. Adds to ``failed``, and removes those that leave without one."""
         awaited = set(others)
         for index in count():
             if not awaited:

@@ -62,7 +62,7 @@ class Features:
         return Versions.of(map(node_version, await self._ask_all(nodes)), self._state.needed_features)
 
     async def require(self, feature: Feature) -> None:
-        """The feature is on.
+        """Switches the feature on, unless it is on already.
 
         :raises RequestError: NO_SUPPORT, a member does not know it, or the operator has not confirmed the upgrade.
         """
@@ -77,7 +77,7 @@ class Features:
         await self.enable([feature])
 
     async def check(self, names: Iterable[str]) -> None:
-        """Every member knows these features.
+        """Checks that every member knows these features.
 
         :raises RequestError: NO_SUPPORT, one does not, or does not answer.
         """
@@ -89,7 +89,7 @@ class Features:
             raise RequestError(why, result=Result.NO_SUPPORT)
 
     async def enable(self, names: Iterable[str]) -> None:
-        """These features are on, and every member has stored that.
+        """Switches these features on, and waits until every member has stored that.
 
         :raises RequestError: as ``check``; AGAIN, the members changed meanwhile.
         """

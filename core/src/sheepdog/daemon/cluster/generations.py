@@ -74,7 +74,7 @@ class Generations:
         self._sequencer.register(REPORT, self._apply_report)
         self._sequencer.register(ADVANCE, self._apply_advance)
 
-    # ---- what this host says
+    # ---- this host's report
 
     def report(self) -> Report:
         """What is true of this host now, according to its stored record."""
@@ -99,10 +99,10 @@ class Generations:
         """The part of a greeting that describes directories."""
         return {"report": self.report().pack(), "seen": self.reports.pack_seen(SEEN_MAX)}
 
-    # ---- life
+    # ---- start and stop
 
     async def begin(self, *, incomplete: bool) -> None:
-        """The sheep is about to serve: its record belongs to this cluster and has a new generation.
+        """Stores a record of this cluster with a new generation, before the sheep serves.
 
         :param incomplete: it has to fetch objects that it once had.
         :raises ConfigError: its record still says that the cluster was shut down. After an outage, that would let the
@@ -117,7 +117,7 @@ class Generations:
         self._wake.set()
 
     def session_ended(self, *, on_purpose: bool) -> None:
-        """:param on_purpose: the sheep gave up its membership, so the others may go on with its consent."""
+        """:param on_purpose: the sheep gave up its membership, so the others may continue with its consent."""
         if self._serving and on_purpose and self._ending == CRASHED:
             self._ending = LEFT
             self._wake.set()
@@ -150,7 +150,7 @@ class Generations:
                     await self._heard.wait()
 
     async def advance_all(self) -> None:
-        """Before a shutdown: every member that answers in time has reported a new generation."""
+        """Before a shutdown, has every member report a new generation, and waits a limited time for them."""
         before = {node: report.generation for node, report in self.reports.members.items()}
         if self._state.status is not ClusterStatus.OK or not self._all_understand():
             return
@@ -160,7 +160,7 @@ class Generations:
                 await self._heard.wait()
 
     async def finish(self) -> None:
-        """The sheep stops: its last changes are reported, and its record says how it ended."""
+        """Reports the last changes of a sheep that stops, and records how it has ended."""
         shut_down, self._finished = self._state.status is ClusterStatus.SHUTDOWN, True
         if self._serving:
             self._ending = SHUT_DOWN if shut_down else LEFT
@@ -250,7 +250,7 @@ class Generations:
         self._notify()
 
     def member_left(self, node: NodeId) -> None:
-        """Its report does not count any more; its generation is remembered."""
+        """Drops the node's report, but remembers its generation."""
         self.reports.members.pop(node, None)
         self._notify()
 

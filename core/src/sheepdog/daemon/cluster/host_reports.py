@@ -78,7 +78,7 @@ class HostReports:
         return self._seen
 
     def learn(self, address: str, seen: Seen) -> None:
-        """The host at ``address`` has reached at least this generation."""
+        """Records that the host at ``address`` has reached at least this generation."""
         if seen.generation > self.generation(address):
             self.seen[address] = seen
 

@@ -1,12 +1,12 @@
 """The file ``volumes.known``, which a cluster keeps until it has the feature ``metadata`` (``catalog.vid_rows``).
 
-What volumes there are is read from inodes when sheep start. If all sheep are started while those with the only inodes
-of some volumes are away, nobody would know of these, and their names and numbers would be given to others. So each
-sheep keeps what the table says. It brings that in when it founds the cluster, and tells a cluster that it joins of
-volumes that are not known there.
+Sheep learn which volumes exist from the inodes when they start. If all sheep start while the only nodes with some
+volume's inode are absent, no member would know that volume, and its name and vid would be reused. So each sheep saves
+its volume table. It loads that when it is the first member. When it joins a cluster, it announces the volumes that are
+unknown there.
 
-The file is a row of pieces, each with its length and checksum; a later one wins. It may be deleted while all inodes are
-there and no volume is being moved.
+The file is a sequence of records, each with its length and checksum, and a later one wins. It may be deleted while all
+inodes are available and no volume is being moved.
 """
 
 from __future__ import annotations
@@ -30,28 +30,28 @@ from sheepdog.toolkit.records import pack_record, read_records
 
 logger = logging.getLogger(__name__)
 
-SAVE_S = 1.0  # between looks whether something has changed
-SPARE_RECORDS = 1000  # superseded ones that are not worth writing the file anew
+SAVE_S = 1.0  # between two checks for changes
+SPARE_RECORDS = 1000  # superseded records that are not worth rewriting the file
 
 Tell = Callable[[Sequence[VdiState]], Awaitable[None]]
 
 
 def pack(ctime: int, states: Iterable[VdiState], forgotten: Iterable[int] = ()) -> bytes:
-    """One piece: volumes of the cluster ``ctime`` as they are now, and numbers that are free again."""
+    """One record, with the current volumes of the cluster ``ctime`` and the vids that are free again."""
     records: list[list[Any]] = [messages.pack_state(kept(state)) for state in states if state.name or state.deleted]
     records += [[vid] for vid in forgotten]
     return pack_record(cbor2.dumps([ctime, records]))
 
 
 def kept(state: VdiState) -> VdiState:
-    """That a volume is deleted is for its inode to say: by then its number may belong to one that was loaded since."""
+    """The state as it is saved. Only the inode may say that a volume is deleted, as its vid may be reused by then."""
     if state.deleted:
         return replace(state.unlocked(), deleted=False, name=b"", snap_id=1)
     return state.unlocked()
 
 
 def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
-    """What the pieces say of the cluster ``ctime``, up to the first that is damaged."""
+    """The volumes of the cluster ``ctime``, from the records up to the first damaged one."""
     found: dict[int, VdiState] = {}
     for body, _ in read_records(data):
         try:
@@ -95,7 +95,7 @@ class KnownVolumes:
     _admitted: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self._remembered: dict[int, VdiState] = {}  # by an earlier process, not brought in yet
+        self._remembered: dict[int, VdiState] = {}  # by an earlier process; not in the cluster's table yet
         self._remembered_of = 0  # the cluster that this is about
         self._table: object = None  # what the file is about
         self._ctime = 0
@@ -103,15 +103,15 @@ class KnownVolumes:
         self._saving = anyio.Lock()
 
     async def load(self) -> None:
-        """What an earlier process knew is at hand."""
+        """Reads what an earlier process has saved."""
         self._remembered_of = self._state.ctime
         data = await self._backend.executor.run(self._backend.storedir.read_known_volumes)
         self._remembered = unpack(data, self._remembered_of)
-        # The file learns of a new redundancy before the inode does, so every member brings these in.
+        # The file learns of a new redundancy before the inode does, so every member merges these.
         self._state.vdis.merge(state for state in self._remembered.values() if state.revision)
 
     def remembered(self) -> list[VdiState]:
-        """What an earlier process knew, once: to be brought in by whoever founds the cluster."""
+        """The volumes that an earlier process has saved, for the first member's table. They are returned only once."""
         found, self._remembered = self._remembered, {}
         return list(found.values())
 
@@ -134,7 +134,7 @@ class KnownVolumes:
         return Feature.METADATA not in self._state.features.on
 
     def _news(self) -> bool:
-        """There may be something to tell or to write down. To find out exactly costs more."""
+        """Whether there may be something to announce or to save. An exact answer would cost more."""
         table = self._state.vdis
         return bool(table.touched) or table is not self._table or self._ctime != self._state.ctime
 
@@ -147,13 +147,12 @@ class KnownVolumes:
         self._remembered = {}
 
     async def save(self) -> None:
-        """The file says what the table says, but for volumes that are being made. If it cannot be written that is
-        logged, and tried again by the next call."""
+        """Writes the table to the file, without unfinished volumes. A failure is logged, and the next call retries."""
         async with self._saving:
             state = self._state
             table, ctime = state.vdis, state.ctime
             if self._remembered or not ctime or not self._in_use:
-                return  # not before what it says was brought in
+                return  # the file's volumes must reach the cluster first
             whole = table is not self._table or ctime != self._ctime or self._records > 2 * len(table) + SPARE_RECORDS
             changes = table.take_changes(whole=whole)
             if not changes and not whole:

@@ -1,8 +1,8 @@
 """What the inodes on this sheep's own disks say about volumes; read once at start.
 
 An inode whose name was wiped belongs to a deleted volume: its number stays taken, and the mark is set here so that it
-survives a restart of all sheep. One of zeros is none: a file system that crashed can leave a file with its size and
-without its bytes, and a volume that is deleted anywhere is deleted.
+survives a restart of all sheep. An inode of zeros is ignored. A crashed file system can leave a file with its size but
+without its bytes, and a volume that any sheep takes for deleted would be deleted everywhere.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ def local_states(store: ObjectStore, *, ctime: int = 0, recycle: bool = False) -
     An inode that cannot be read, or is not that of its volume, is left out with a warning: other sheep hold copies.
 
     :param ctime: the identity of the cluster.
-    :param recycle: numbers of deleted families are given back. Their inodes go then, but not from where they were set
-        aside; so what was set aside counts only if there is nothing else, as after a change of address.
+    :param recycle: the cluster recycles the vids of deleted families. That removes their live inodes but not the stale
+        ones, so stale inodes count only if there is no live one, as after a change of address.
     """
     states = {}
     for key in store.inode_keys():
@@ -75,11 +75,11 @@ def local_states(store: ObjectStore, *, ctime: int = 0, recycle: bool = False) -
 
 
 def _set_aside(store: ObjectStore, ctime: int) -> dict[int, VdiState]:
-    """The volumes whose inode was set aside here, by the newest version.
+    """The volumes that have a stale inode here, each according to its newest version.
 
-    This sheep was away, or has another address now; until recovery has brought the inodes back, nobody else may know
-    that these volumes exist. That one was deleted is not believed: its number may have been given to a volume that was
-    loaded since. It is found out again when the inode is read.
+    This sheep was away, or has a new address. Until recovery has restored the inodes, it may be the only node that
+    knows these volumes. A deletion in a stale inode is ignored, because the vid may have been given to a volume that
+    was loaded since. A real deletion shows again when the live inode is read.
     """
     newest: dict[ShardKey, int] = {}
     for key, epoch in store.stale_keys():
@@ -94,7 +94,7 @@ def _of_volume(oid: int) -> bool:
 
 
 def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) -> VdiState | None:
-    """What the live inode says, or the one that was set aside in ``epoch``."""
+    """The state in the live inode, or in its stale version of ``epoch``."""
     view = memoryview(bytearray(RECORD_END))
     try:
         if epoch is None:
@@ -111,7 +111,7 @@ def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) 
 
 
 def inventory(vdis: VdiTable) -> tuple[list[VdiState], list[Any]]:
-    """What we may tell a cluster that we join again: half-done volumes apart, for they may be undone by now."""
+    """The volumes to report when rejoining. Unfinished ones are listed apart, as they may have been rolled back."""
     unfinished = []
     retired = set()
     for vid, (base, old) in sorted(vdis.half_done.items()):

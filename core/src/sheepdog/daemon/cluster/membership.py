@@ -2,7 +2,7 @@
 
 One task handles the driver's events strictly in order; whatever it changes is replicated state, the same on every
 admitted member after the same event. What a sheep does alone on the way (epoch files, opening a store, recovery)
-never influences that state. A member that cannot go on in order must not go on at all, so errors of this task end the
+never influences that state. A member that cannot apply the events in order must stop, so errors of this task end the
 process.
 
 A member is *admitted* by a WELCOME of the oldest admitted member. The invariant that makes "oldest" agree everywhere:
@@ -79,7 +79,7 @@ class Membership(SessionKeeper):
     ) -> None:
         """
         :param auto_vnodes: this sheep was started without ``-V``.
-        :param witness: this gateway is one.
+        :param witness: this gateway is a witness.
         :param coders: the redundancy plugins that this sheep has.
         """
         super().__init__(state, driver)
@@ -117,10 +117,10 @@ class Membership(SessionKeeper):
         self.admitted = False  # this sheep takes part, and has the state of the others
         self._serving = False  # this sheep's disks belong to the running cluster
 
-    # ---- what others ask
+    # ---- calls from other parts
 
     def awaited(self) -> list[NodeId]:
-        """Members of the last epoch without whom the cluster does not go on."""
+        """The absent members of the last epoch, for which the cluster waits."""
         if self.state.status is ClusterStatus.OK:
             return []
         here = {member.node.id for member in self.members()}
@@ -136,17 +136,17 @@ class Membership(SessionKeeper):
 
     @property
     def oldest(self) -> bool:
-        """This sheep is the oldest admitted member."""
+        """Whether this sheep is the oldest admitted member."""
         members = self.members()
         return bool(members) and members[0].node.id == self.state.me.id
 
     @property
     def has_joiners(self) -> bool:
-        """Some node waits to be judged."""
+        """Whether some node waits to be admitted or refused."""
         return any(member.pending for member in self._members.values())
 
     def extra(self, name: str, export: Export, restore: Restore) -> None:
-        """More replicated state that a joiner needs. ``restore(None)`` must reset it."""
+        """Registers more replicated state that a joiner needs. ``restore(None)`` must reset it."""
         self._extras[name] = (export, restore)
 
     def on_left(self, hook: Callable[[NodeId], None]) -> None:
@@ -154,17 +154,16 @@ class Membership(SessionKeeper):
         self._left_hooks.append(hook)
 
     def on_returned(self, hook: Callable[[NodeId, Sequence[VdiState]], None]) -> None:
-        """``hook(node, known)`` is called while ``node`` is admitted, which brings what it knows of volumes: on every
-        member, and on itself before it serves anything."""
+        """Calls ``hook(node, its volumes)`` on every member as it admits a node, and on that node before it serves."""
         self._returned_hooks.append(hook)
 
     async def reached(self, position: int) -> None:
-        """Every event up to ``position`` is finished here."""
+        """Waits until this sheep has handled every event up to ``position``."""
         while self.done < position or not self.admitted:
             await self._progress.wait()
 
     async def update(self, node: Node) -> None:
-        """The cluster has our new record, and we have seen it.
+        """Announces this sheep's new record, and waits until it has been delivered here.
 
         :raises ClusterUnavailable: not a member, or the coordination service does not answer.
         :raises SessionLost: it may or may not have been announced.
@@ -186,10 +185,10 @@ class Membership(SessionKeeper):
         return await self.log.ring(epoch, self.other_members())
 
     async def complete_epochs(self) -> None:
-        """The log of every epoch that another member knows is stored here."""
+        """Fetches the epochs that this sheep's log lacks from the other members."""
         await self.log.complete(self.other_members())
 
-    # ---- life
+    # ---- start and stop
 
     async def _prepare(self, *, again: bool) -> tuple[bytes, list[bytes]]:
         if not again:
@@ -208,7 +207,7 @@ class Membership(SessionKeeper):
         return greeting.pack(), messages.inventory_messages(others)
 
     async def _load(self) -> None:
-        """What this sheep's own disks say."""
+        """Loads the state from this sheep's own disks."""
         if not await self.log.load_config():
             return
         state = self.state
@@ -302,7 +301,7 @@ class Membership(SessionKeeper):
             return
         last = member.node.space and not any(other.node.space for other in self.members())
         if last and self.state.status is ClusterStatus.OK:
-            if self.witness:  # it joins anew, and then waits for the storage node that was the last to serve
+            if self.witness:  # it rejoins, and then waits for the storage node that was the last to serve
                 self._give_up = True
                 self._stop_serving()
                 return
@@ -337,7 +336,7 @@ class Membership(SessionKeeper):
             elif kind == messages.REFUSE:
                 self._refused(event.sender, fields)
             elif not self.admitted or sender is None or not sender.admitted:
-                pass  # what happened before our time is in the state that we shall fetch
+                pass  # earlier events are part of the state that this sheep will fetch
             elif kind == messages.CHANGE:
                 await self.sequencer.delivered_change(event.sender, token, fields)
             elif kind == messages.CLAIM:
@@ -362,11 +361,11 @@ class Membership(SessionKeeper):
     # ---- admission
 
     def _change(self, member: Member) -> None:
-        """What is said of it now. Who has a picture of all members keeps that."""
+        """Replaces the member's record. Frozen copies of the state keep the old one."""
         self._members[member.node.id] = member
 
     def _decide(self) -> None:
-        """The oldest admitted member judges the first that waits. One at a time: each verdict changes the state."""
+        """The oldest admitted member judges one joiner at a time, because each verdict changes the state."""
         if not self.oldest or self._deciding is not None or self._ending:
             return
         joiner = next((member for member in self._members.values() if member.pending), None)
@@ -384,7 +383,7 @@ class Membership(SessionKeeper):
             self._judge(node, nonce, reason)
 
     async def _look_at(self, joiner: Member) -> None:
-        """The joiner is judged. One that the others will not talk to must not get any data."""
+        """Checks the joiner's certificate and directory, and judges it. An untrusted node must not get any data."""
         node, nonce = joiner.node.id, joiner.greeting.nonce
         reason = await distrusted(self._transport, node) if self._speaks & messages.TLS else None
         reason = reason or await self.guard.objection(joiner)
@@ -441,7 +440,7 @@ class Membership(SessionKeeper):
         state.ctime = state.epoch = 0
         state.flags = mode_flag(state.mode) | (ClusterFlag.AUTO_VNODES if self.auto_vnodes else ClusterFlag(0))
         state.recovery_disabled = False
-        # All of it, though only a part may have been sent.
+        # Use the whole inventory, although only a part may have been sent.
         me = replace(me, inventory=(*me.inventory, *inventory(self.state.vdis)[0], *self.known.remembered()))
         state.vdis.clear()
         self.epoch_nodes, self.classes = (), NO_CLASSES
@@ -453,7 +452,7 @@ class Membership(SessionKeeper):
         logger.info("node=%s is the first member, epoch=%d status=%s", state.me.id.text, state.epoch, state.status.name)
 
     async def _admit(self, member: Member) -> None:
-        """``member`` belongs to the cluster; status, epoch and volumes follow from what it brings."""
+        """Admits ``member``, and updates the status, the epoch and the volumes from its greeting."""
         state, greeting = self.state, member.greeting
         if state.status is ClusterStatus.WAIT and greeting.ctime and (not state.ctime or self._is_newer(greeting)):
             adopt_configuration(state, greeting)
@@ -486,10 +485,10 @@ class Membership(SessionKeeper):
         return self.log.is_newer(greeting, self.epoch_nodes) if later is None else later
 
     async def _adopt(self, sender: NodeId) -> None:
-        """We were welcomed: the state of the others becomes ours."""
+        """Fetches and adopts the cluster's state, after this sheep was welcomed."""
 
         def candidates() -> list[NodeId]:
-            # Only who was there before us can have what was frozen for us.
+            # Only older members can have the state that was frozen for this sheep.
             return sorted(self._older, key=lambda node: node != sender)
 
         self.welcomer = sender
@@ -498,7 +497,7 @@ class Membership(SessionKeeper):
         finally:
             self.welcomer = None
         if data is None:
-            # Everybody who had it is gone. Younger members may have a newer state, and take us for the oldest.
+            # All older members have left. Younger ones may have a newer state, and take this sheep for the oldest.
             logger.warning("no member is left that could transfer the cluster state")
             self._give_up = True
             return
@@ -541,7 +540,7 @@ class Membership(SessionKeeper):
         logger.info("joined: epoch=%d status=%s members=%d", state.epoch, state.status.name, len(state.members))
 
     def _attach(self) -> None:
-        """We take part from here on."""
+        """Makes this sheep take part in changes and in the cluster-wide lock."""
         self.admitted = True
         self.sequencer.attach(self.broadcast)
         if self.state.joining:
@@ -575,7 +574,7 @@ class Membership(SessionKeeper):
         return weighted_ring(self._nodes(), self.state.mode, auto=auto, classes=self.classes)
 
     async def _refresh(self, *, changed: bool) -> None:
-        """Status, epoch and ring follow the members.
+        """Updates the status, the epoch and the ring from the members.
 
         :param changed: a running cluster needs a new epoch even if the set of members is that of the newest one.
         """
@@ -603,7 +602,7 @@ class Membership(SessionKeeper):
             self._fetch_epochs()
 
     async def reconsider(self) -> None:
-        """A waiting cluster starts, if nothing keeps it from that any more."""
+        """Starts a waiting cluster, if nothing prevents that any more."""
         if not self._ending:
             await self._refresh(changed=False)
 
@@ -611,7 +610,7 @@ class Membership(SessionKeeper):
         self.state.install(members=self._nodes(), ring=self._ring())
 
     async def lift(self, change: Callable[[], None] = lambda: None) -> None:
-        """A new epoch of the present members stands, the cluster runs, and recovery from the previous epoch began.
+        """Begins a new epoch of the present members, and starts the recovery from the previous one.
 
         :param change: changes the state in the same instant as the epoch.
         """
@@ -640,7 +639,7 @@ class Membership(SessionKeeper):
         return [one.node.id for one in others if one.greeting.witness and not self._is_leaving(one.node.id)]
 
     async def _resume(self) -> None:
-        """Exactly the members of the newest epoch are back: the cluster runs in that epoch."""
+        """Continues in the newest epoch, because exactly its members are back."""
         state = self.state
         await self._start_serving(self.epoch_nodes, state.epoch)
         await self.metadata.begin(state.epoch)
@@ -659,7 +658,7 @@ class Membership(SessionKeeper):
             recovery.membership_changed(ring, False)
 
     async def formatted(self, time: int) -> None:
-        """After a format: epoch 1 of the present members, nothing to recover."""
+        """Begins epoch 1 with the present members after a format. There is nothing to recover."""
         state = self.state
         self.classes = NO_CLASSES
         ring = self._ring()
@@ -674,7 +673,7 @@ class Membership(SessionKeeper):
         state.install(status=ClusterStatus.OK, epoch=1, members=self._nodes(), ring=ring)
 
     async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, lifted: bool = False) -> None:
-        """The disks of this sheep are fit for the running cluster; done once per membership.
+        """Prepares this sheep's disks for the running cluster, once per membership.
 
         :param before: the members of the epoch whose data is valid.
         :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.

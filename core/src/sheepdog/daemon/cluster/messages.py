@@ -25,7 +25,7 @@ from sheepdog.model.vdi_state import LockState, VdiState
 
 VERSION = 1
 INVENTORY_BYTES_MAX = 64 * 1024  # of volume states in one payload, so that a greeting's node list fits beside them
-READY = "ready"  # the welcomed sender has the state; nobody needs to keep a copy for it any more
+READY = "ready"  # the welcomed sender has the state, so the members can drop their copies
 
 CHANGE = "change"  # apply a change of the replicated state
 CLAIM = "claim"  # queue for the cluster-wide lock
@@ -146,7 +146,7 @@ def unpack_records(fields: Mapping[str, Any], key: str) -> tuple[Node, ...]:
 
 
 def pack_state(state: VdiState) -> list[Any]:
-    """One volume state; the lock is left out while nobody holds it, the name while nobody knows it.
+    """One volume state; the lock is left out if there is none, and the name if it is unknown.
 
     A sheep of release 0.1.0 takes what follows the six numbers for a lock if it is a byte string, and skips the rest.
     """
@@ -171,9 +171,9 @@ def pack_state(state: VdiState) -> list[Any]:
 
 
 def unpack_state(fields: Any) -> VdiState:
-    """The state that ``pack_state`` made.
+    """Decodes the result of ``pack_state``.
 
-    :raises ProtocolError: it did not.
+    :raises ProtocolError: it is malformed.
     """
     if not isinstance(fields, list) or len(fields) < 6 or not all(isinstance(value, int) for value in fields[:6]):
         raise ProtocolError("a volume state is malformed")

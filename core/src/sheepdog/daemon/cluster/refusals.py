@@ -23,7 +23,7 @@ from sheepdog.wire.header import Request, Response
 
 logger = logging.getLogger(__name__)
 
-KEEP_S = 3600.0  # a host that nobody tries to start for so long has been given up
+KEEP_S = 3600.0  # then a host that has not tried to start again is forgotten
 HOSTS_MAX = 8
 REASON_CHARACTERS_MAX = 1500
 TELL_S = 3.0
@@ -38,14 +38,14 @@ class Refusals:
         self._reasons: dict[str, tuple[float, str]] = {}  # address -> when and why, the oldest first
 
     def note(self, address: str, reason: str) -> None:
-        """The sheep at ``address`` was refused just now."""
+        """Records that the sheep at ``address`` was refused just now."""
         self.forget(address)
         self._reasons[address] = (self._clock.monotonic(), reason[:REASON_CHARACTERS_MAX])
         if len(self._reasons) > HOSTS_MAX:
             self.forget(next(iter(self._reasons)))
 
     def forget(self, address: str) -> None:
-        """The sheep at ``address`` has been admitted."""
+        """Forgets the refusal of the sheep at ``address``."""
         self._reasons.pop(address, None)
 
     def current(self) -> dict[str, str]:
@@ -62,7 +62,7 @@ class Refusals:
 
 
 async def tell_refusal(peers: PeerCaller, members: Iterable[NodeId], address: str, reason: str) -> None:
-    """The members that answer in time know why the sheep at ``address`` does not take part."""
+    """Tells the members why the sheep at ``address`` does not take part, and waits a limited time for them."""
     body = cbor2.dumps({"v": messages.VERSION, "node": address, "why": reason[:REASON_CHARACTERS_MAX]})
 
     async def tell(node: NodeId) -> None:

@@ -45,7 +45,7 @@ COUNT_S = 3.0  # for a census; a health report has to wait for it
 
 @dataclass(eq=False, repr=False)
 class Resume:
-    """Of one sheep. ``run`` is its background task.
+    """Decides on one sheep whether the cluster can continue. ``run`` is its background task.
 
     :param _after_s: the grace period; 0: this sheep waits for all members, and so does its cluster.
     """

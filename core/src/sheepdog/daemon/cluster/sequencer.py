@@ -1,17 +1,17 @@
 """Changes of the replicated state, and the cluster-wide lock that keeps several of them together.
 
-A *change* is a named map of fields that every member applies when it is delivered; the result of the sender's own
-application is what its ``submit`` returns. Appliers are deterministic: they see only replicated state and the fields.
-They refuse a change by a ``RequestError`` or ``ProtocolError``. Any other exception may have left this member with
-another state than the others (``failed_changes``).
+A *change* is a named map of fields that every member applies when it is delivered. The sender's ``submit`` returns the
+result of its own application. Appliers are deterministic: they see only replicated state and the fields. They refuse a
+change with a ``RequestError`` or ``ProtocolError``. Any other exception may have left this member with another state
+than the others (``failed_changes``).
 
-The *cluster-wide lock* is a turn in a queue that all members keep alike: claims queue in the order of delivery, the
-head acts, and its last broadcast (or its ``Left``) ends its turn. A change that is made under the lock counts only
-while its claim is the head, so nothing of a holder that lost its turn is ever applied. The same goes for its changes of
-objects (``LOCK_STANDS``): its task may still be running after the sheep has joined again, beside the next holder.
+The *cluster-wide lock* is a queue of *claims*, which all members keep in the order of delivery. The first claim owns
+the lock, until its sheep broadcasts the release or leaves. A change under the lock counts only while its claim is the
+first, so no change of a former owner is ever applied. The same holds for its changes of objects (``LOCK_STANDS``),
+because its task may still be running, beside the next owner, after the sheep has rejoined.
 
-When a turn begins, this sheep has applied every earlier change. That is where the caller's permission is checked again
-(``toolkit.permits``), and where a ``guarded`` command is examined. A change without the lock is checked as it is sent.
+When this sheep gets the lock, it has applied every earlier change. At that point the caller's permission is checked
+again (``toolkit.permits``), and a ``guarded`` command is examined. A change without the lock is checked as it is sent.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Claim:
 
 
 class _Waiter:
-    """Somebody here waits for the delivery of an own message, or for a turn."""
+    """A local task that waits for the delivery of its own message, or for the lock."""
 
     __slots__ = ("error", "event", "result")
 
@@ -73,11 +73,11 @@ class ClusterLock:
         self.finished = False
 
     async def change(self, name: str, **fields: Any) -> Any:
-        """The change stands on every member that has come this far; the turn goes on. Returns its result here."""
+        """Broadcasts a change and keeps the lock. Returns its result when this sheep has applied it."""
         return await self._sequencer.send(name, fields, claim=self.token, release=False)
 
     async def finish(self, name: str, **fields: Any) -> Any:
-        """As ``change``, and the turn ends with it."""
+        """As ``change``, and releases the lock with the same broadcast."""
         result = await self._sequencer.send(name, fields, claim=self.token, release=True)
         self.finished = True  # not before: until then a release is needed, and one too many does no harm
         return result
@@ -98,7 +98,7 @@ def guarded(guard: Guard) -> Iterator[None]:
 
 
 class Sequencer:
-    """The queue of claims, the appliers, and whoever waits here."""
+    """The queue of claims, the appliers, and the local tasks that wait for them."""
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
@@ -118,16 +118,16 @@ class Sequencer:
     # ---- set-up
 
     def register(self, name: str, applier: Applier) -> None:
-        """``await applier(fields, sender)`` applies changes called ``name``; what it raises is the sender's result."""
+        """Registers ``await applier(fields, sender)`` for the changes ``name``. The sender gets what it raises."""
         assert name not in self._appliers, f"change {name} has two appliers"
         self._appliers[name] = applier
 
     def attach(self, broadcast: Broadcast) -> None:
-        """A session stands and we are admitted: changes and claims can be sent."""
+        """Allows changes and claims to be sent, because this sheep is now an admitted member."""
         self._broadcast = broadcast
 
     def detach(self) -> None:
-        """The session is over: everybody who waits gets ``SessionLost`` and the queue is forgotten."""
+        """Fails all waiters with ``SessionLost`` and forgets the queue, because the session has ended."""
         self._broadcast = None
         self._sessions_ended += 1
         self.claims = []
@@ -138,7 +138,7 @@ class Sequencer:
             waiter.settle(None, SessionLost("the session ended; the operation may or may not have taken effect"))
 
     def reset(self) -> None:
-        """The cluster was formatted: nobody keeps the lock, and changes under it no longer count."""
+        """Drops all claims after a format, so that changes under the former lock no longer count."""
         self.claims = []
         turns = list(self._turns.values())
         self._turns.clear()
@@ -155,10 +155,9 @@ class Sequencer:
     # ---- sending
 
     async def submit(self, name: str, **fields: Any) -> Any:
-        """The change was applied here, in the order of all events; returns what its applier returned or raises its
-        error.
+        """Broadcasts a change, and returns or raises what its applier did on this sheep.
 
-        :raises SessionLost: it may or may not stand.
+        :raises SessionLost: it may or may not have been applied.
         :raises ClusterUnavailable: nothing was sent.
         :raises PayloadTooLarge: nothing was sent.
         """
@@ -185,9 +184,9 @@ class Sequencer:
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[ClusterLock]:
-        """Holds the cluster-wide lock for the block. Cancelled or failed, the turn is given up.
+        """Holds the cluster-wide lock for the block, and releases it also after a cancellation or a failure.
 
-        :raises SessionLost: the turn never came, or is over for the others.
+        :raises SessionLost: this sheep never got the lock, or has lost it.
         :raises ClusterUnavailable: no claim was made.
         """
         if len(self._turns) >= CLAIMS_MAX:
@@ -198,7 +197,7 @@ class Sequencer:
         turn = self._turns[token] = _Waiter()
         sent, sessions = False, self._sessions_ended
         try:
-            sent = True  # cancelled inside the broadcast, the claim may stand
+            sent = True  # if it is cancelled during the broadcast, the claim may exist
             try:
                 await self._send(payload)
             except ClusterUnavailable:
@@ -207,7 +206,7 @@ class Sequencer:
             await turn.event.wait()
             if turn.error is not None:
                 raise turn.error
-            # Tasks that the holder starts inherit this, and are free again when the lock is released.
+            # Tasks that the block starts inherit this, and are free again when the lock is released.
             running = True
             outer = LOCK_STANDS.set(lambda: not running or lock.finished or sessions == self._sessions_ended)
             try:
@@ -275,16 +274,16 @@ class Sequencer:
             waiter.settle(result, error)
 
     def delivered_claim(self, sender: NodeId, token: int) -> None:
-        """The claim is the last of the queue."""
+        """Appends the claim to the queue."""
         self.claims.append(Claim(sender, token))
         self._wake_head()
 
     def delivered_release(self, sender: NodeId, token: int) -> None:
-        """The claim is gone, whether it was the head or still waited."""
+        """Drops the claim, whether it had the lock or was waiting."""
         self._drop(Claim(sender, token))
 
     def node_left(self, node: NodeId) -> None:
-        """Claims of ``node`` are gone."""
+        """Drops the claims of ``node``."""
         self.claims = [claim for claim in self.claims if claim.owner != node]
         self._wake_head()
 
@@ -306,9 +305,9 @@ class Sequencer:
         return [[claim.owner.pack(), claim.token] for claim in self.claims]
 
     def restore(self, value: Any) -> None:
-        """The queue as another member exported it.
+        """Takes over the queue that another member has exported.
 
-        :raises ProtocolError: it did not.
+        :raises ProtocolError: it is malformed.
         """
         if not isinstance(value, list):
             raise ProtocolError("the queue of the cluster-wide lock is missing")

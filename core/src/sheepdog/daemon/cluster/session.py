@@ -1,7 +1,7 @@
 """The loop around a session with the cluster driver: join, handle its events in order, and join again when it is lost.
 
 When the session is lost the sheep stops serving at once, before it knows or does anything else. Events are read by one
-task and handled by another, so that the handler can look ahead to who is still there while it waits for somebody.
+task and handled by another, so that a handler that waits for a member can look ahead and see whether it has left.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 REJOIN_S = 1.0  # between attempts to join again; doubled when sessions are lost one after the other
 REJOIN_MAX_S = 30.0
-STEADY_S = 60.0  # a session that lasted so long says nothing against the next one
+STEADY_S = 60.0  # after a session that lasted so long, the pause is the shortest again
 PING_S = 5.0  # how long the answer about the driver waits for a broadcast to come back
 RESEND_S = 0.2  # between attempts to broadcast while the coordination service does not answer
 
@@ -36,7 +36,7 @@ RESEND_S = 0.2  # between attempts to broadcast while the coordination service d
 class SessionKeeper(ABC):
     """Owns the session of one sheep. What the events mean is up to the subclass.
 
-    An error of the handler is not caught: a member that cannot go on in order must not go on at all.
+    An error of the handler is not caught: a member that cannot apply the events in order must stop.
     """
 
     def __init__(self, state: SheepState, driver: ClusterDriver) -> None:
@@ -50,12 +50,12 @@ class SessionKeeper(ABC):
         self._older: list[NodeId] = []  # members that were there before us and have not left, maybe not handled yet
         self._arrived = anyio.Event()
         self._progress = anyio.Event()
-        self._pings: dict[bytes, anyio.Event] = {}  # broadcasts that somebody waits for -> seen
+        self._pings: dict[bytes, anyio.Event] = {}  # payloads of the pings in flight -> set on delivery
         self._ping_count = 0
         self._refusal: str | None = None
         self._give_up = False  # this session leads nowhere: leave and join again
-        self._able: Callable[[], Awaitable[None]] | None = None  # returns when there is sense in joining again
-        self._spread = 0.5 + crc32(state.me.id.text.encode()) / 2**32  # who left together does not come back together
+        self._able: Callable[[], Awaitable[None]] | None = None  # returns when a rejoin can succeed
+        self._spread = 0.5 + crc32(state.me.id.text.encode()) / 2**32  # spreads the rejoins of sheep that left together
 
     # ---- of the subclass
 
@@ -68,21 +68,21 @@ class SessionKeeper(ABC):
 
     @abstractmethod
     async def _handle(self, event: Event) -> None:
-        """The event's effect stands. Sets ``_refusal`` to end the membership, ``_give_up`` to join anew."""
+        """Applies the event. Sets ``_refusal`` to end the membership, or ``_give_up`` to rejoin."""
 
     @abstractmethod
     def _ended(self) -> None:
-        """The session is over; whoever waits for something of it must be told."""
+        """Called when the session has ended. It must wake all tasks that depend on the session."""
 
-    # ---- life
+    # ---- start and stop
 
     async def run(self) -> None:
-        """Member until cancelled. Cancelled, the cluster is left in order.
+        """Keeps this sheep a member until it is cancelled, and then leaves the cluster cleanly.
 
-        Who finds nobody waits for as long as it takes: after a power cut nobody knows who is there first.
+        If no server answers, it waits without a limit, because hosts return in any order after a power cut.
 
-        :raises JoinRefused: the members do not want this sheep; the reason is in the log.
-        :raises ConfigError: the driver's options make no sense.
+        :raises JoinRefused: the members refuse this sheep; the reason is in the log.
+        :raises ConfigError: the driver's options are invalid.
         """
         joined = False
         pause = REJOIN_S / 2
@@ -104,14 +104,14 @@ class SessionKeeper(ABC):
             finally:
                 self._session = None
                 self.state.alive = always
-                self.state.vdis.born.clear()  # of what is made while we are away we may never hear
+                self.state.vdis.born.clear()  # it may never hear of volumes created while it is away
                 self._older = []
                 self._stop_serving()
                 self._ended()
                 self._tick()
             if since is not None and not self._give_up and self._able is None:
-                # Every return is work for all members: where hosts are too busy to keep their sessions, returning at
-                # once would keep them so.
+                # Every rejoin is work for all members. If hosts are too busy to keep their sessions, rejoining at once
+                # would keep them that busy.
                 lasted = anyio.current_time() - since
                 pause = REJOIN_S if lasted > STEADY_S else min(2 * pause, REJOIN_MAX_S)
             self._give_up = False
@@ -124,7 +124,7 @@ class SessionKeeper(ABC):
             await anyio.sleep(REJOIN_S if since is None or pause <= REJOIN_S else pause * self._spread)
 
     def leave(self, reason: str, able: Callable[[], Awaitable[None]]) -> None:
-        """This sheep cannot serve: it is no member until ``able()`` returns. Returns at once."""
+        """Leaves the cluster until ``able()`` returns, because this sheep cannot serve. Returns at once."""
         logger.error("leaving the cluster for now: %s", reason)
         self._able = able
         self._stop_serving()
@@ -163,7 +163,7 @@ class SessionKeeper(ABC):
         scope.cancel()
 
     def _stop_serving(self) -> None:
-        """Nothing is served from here on; called before anything else is done about a lost session."""
+        """Stops serving. It is called before anything else is done about a lost session."""
         if self.state.status is ClusterStatus.OK:
             self.state.install(status=ClusterStatus.WAIT)
 
@@ -314,6 +314,6 @@ class SessionKeeper(ABC):
                     await anyio.sleep(RESEND_S)
 
     def send_soon(self, kind: str, **fields: object) -> None:
-        """A message of that kind is broadcast, after what is being sent, before the session ends."""
+        """Broadcasts a message of that kind in the background, and retries until the session ends."""
         assert self._tasks is not None, "a message without a session"
         self._tasks.start_soon(self._send_all, [messages.message(kind, 0, **fields)])

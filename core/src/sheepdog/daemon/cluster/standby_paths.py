@@ -25,7 +25,7 @@ CONNECTED_S = 15.0  # after a sheep has begun to serve, all others have had time
 
 
 class StandbyPaths:
-    """The part of one sheep. ``run`` is the background task of a witness."""
+    """The paths of one sheep. ``run`` is the background task of a witness."""
 
     def __init__(self, state: SheepState, probes: Probes, clock: Clock) -> None:
         self._state = state

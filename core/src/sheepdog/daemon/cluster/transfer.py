@@ -34,7 +34,7 @@ class FrozenStates:
         self._kept = anyio.Event()
 
     def keep(self, nonce: int, pack: Callable[[], bytes]) -> None:
-        """What ``pack()`` gives, at any later time, is there for the join ``nonce``."""
+        """Keeps ``pack`` for the join ``nonce``. It returns the frozen state whenever it is called."""
         self._states[nonce] = pack
         while len(self._states) > FROZEN_MAX:
             self._states.popitem(last=False)
@@ -42,18 +42,18 @@ class FrozenStates:
         kept.set()
 
     def drop(self, nonce: int) -> None:
-        """Nobody asks for it any more."""
+        """Drops the state of a joiner that no longer needs it."""
         self._states.pop(nonce, None)
         if nonce == self._packed[0]:
             self._packed = (0, b"")
 
     def clear(self) -> None:
-        """Nothing is kept."""
+        """Drops all states."""
         self._states.clear()
         self._packed = (0, b"")
 
     async def answer(self, request: Request) -> Response:
-        """FETCH_STATE: a piece; AGAIN when the acceptance has not come this far here yet."""
+        """FETCH_STATE: a piece, or AGAIN if this sheep has not applied the joiner's admission yet."""
         with anyio.move_on_after(WAIT_S):
             while request.oid not in self._states:
                 await self._kept.wait()
