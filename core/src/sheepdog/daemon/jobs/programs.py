@@ -1,6 +1,6 @@
-"""Long work of programs outside, such as a backup or an import, as they report it: ``dog cluster jobs`` lists it.
+"""The jobs of external programs, such as a backup or an import, which ``dog cluster jobs`` lists.
 
-A program tells its sheep every few seconds how far it is, and at last how it has ended. One that falls silent has
+A program reports its progress to its sheep every few seconds, and finally its outcome. One that falls silent has
 failed, unless it reports to another sheep afterwards. The answer to a report says if the job was cancelled.
 """
 
@@ -26,7 +26,7 @@ SILENT = "the program has stopped reporting"
 
 @dataclass(slots=True)
 class _Report:
-    """``done`` of ``total`` in that unit; ``total`` is 0 while nobody knows it."""
+    """A program's last report: ``done`` of ``total`` in that unit. ``total`` is 0 while it is unknown."""
 
     what: str
     who: str
@@ -38,7 +38,7 @@ class _Report:
 
 
 class ProgramJobs(Kind):
-    """Those that this sheep hears of."""
+    """The jobs that report to this sheep."""
 
     name = PROGRAM
     at_once = 0
@@ -52,7 +52,7 @@ class ProgramJobs(Kind):
         runner.add(self)
 
     def told(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
-        """All, the oldest first."""
+        """All these jobs for the health report, the oldest first."""
         return [
             {
                 "id": number, "what": job.what, "who": job.who, "began": job.began, "unit": job.unit,

@@ -40,8 +40,8 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-BUSY_S, IDLE_S = 1.0, 60.0  # between two looks at the table, with and without unfinished jobs
-PAUSE_S = 0.1  # between two looks at least
+BUSY_S, IDLE_S = 1.0, 60.0  # between two checks of the table, with and without unfinished jobs
+PAUSE_S = 0.1  # the shortest time between two checks
 RETRY_S = 1.0  # after the first obstacle
 FAILED_S = 60.0  # until a job that has failed is tried again
 PATIENCE_S = 5.0  # after which a job says why it waits
@@ -199,7 +199,7 @@ class Runner:
         await self._settings.change_in_batches(changes)
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:
-        """How the job of this record has ended, which is not wanted any more."""
+        """The outcome of this record's job, which is no longer wanted."""
         if record.finished:
             return Outcome(record.state, record.reason)
         if record.kind not in self.kinds and self._settings.lacking_modules():
