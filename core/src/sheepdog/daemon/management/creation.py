@@ -70,7 +70,7 @@ BEING_ENCRYPTED = "is being created; if that was interrupted, repeat the command
 
 
 class _Exists(Exception):
-    """What the command wants to make is there."""
+    """The volume or snapshots that the command would create exist already."""
 
     def __init__(self, *headers: InodeHeader) -> None:
         super().__init__()

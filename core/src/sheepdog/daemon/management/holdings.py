@@ -1,7 +1,7 @@
 """What a tenant holds, and its quota (docs/tenants.md#the-quota).
 
-A tenant is whoever sends commands with a restricted scope. Operators have many ways to make volumes and snapshots, and
-tenants have one, so the cluster records what tenants make. Whatever has no record is the operator's.
+A tenant is any caller that sends commands with a restricted scope. Operators have many ways to make volumes and
+snapshots, and tenants have one, so the cluster records what tenants make. Whatever has no record is the operator's.
 
 A record is stored before the change that it describes, and is written so that it does no harm if the change never
 happens. Records of what no longer exists are removed from time to time. All changes run under the cluster-wide lock.
@@ -52,7 +52,7 @@ from sheepdog.model.vid_lists import unpack_numbers
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
-AT_ONCE = 256  # volumes or records that are looked at without a break
+AT_ONCE = 256  # volumes or records that are processed before other tasks may run
 
 
 class Sized(NamedTuple):

@@ -62,7 +62,7 @@ class Inheritance:
         return self._of_volume(snapshot.name).joined(self._kept(snapshot))
 
     async def before_deletion(self, name: bytes) -> None:
-        """The snapshots of the volume keep its restrictions."""
+        """Stores the volume's restrictions with its snapshots, which outlive it."""
         if not (self._of_volume(name) or self._settings.of(TENANT_RESTRICTED)):
             return
         changes = []

@@ -41,7 +41,7 @@ from sheepdog.wire.results import Result
 
 ROWS_MAX = 1000
 PAGE_BYTES_MAX = 240 * 1024
-AT_ONCE = 1024  # entries of the table that are looked at without a break
+AT_ONCE = 1024  # entries of the table that are processed before other tasks may run
 ROWS_AT_ONCE = 128
 LOOKS_MAX = 32  # volumes whose first bytes are read at once
 ATTEMPTS_MAX = 20  # to describe a volume that keeps changing

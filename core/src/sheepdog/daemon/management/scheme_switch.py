@@ -59,7 +59,7 @@ class SchemeSwitch:
         vdis.sequencer.register(SWITCH, self._apply)
 
     def retain(self, tokens: Collection[str]) -> None:
-        """Only these moves go on. What the others have staged here is removed."""
+        """Keeps the staged shards of these moves, and removes those of all others."""
         if self._staging is not None and self._staging.retain(frozenset(tokens)) and self._state.serving:
             self._backend.recovery.membership_changed(self._state.ring, False)
 
@@ -163,7 +163,7 @@ class SchemeSwitch:
         await self._record([known.vid for known in self._state.vdis.states() if known.revision])
 
     async def _record(self, vids: Collection[int]) -> None:
-        """Makes the inodes say what the table says."""
+        """Writes the table's redundancy into the inodes."""
         state, objects = self._state, self._vdis.objects
         for vid in vids:
             known = state.vdis.get(vid)

@@ -42,7 +42,7 @@ from sheepdog.toolkit.settings_view import Written, size_of
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
-AT_ONCE = 256  # volumes or rows that are looked at without a break
+AT_ONCE = 256  # volumes or rows that are processed before other tasks may run
 FRESH_S = 60.0  # a count misses what an operator moves into the scope for so long
 TENANTS_IDS_MAX = VID_MAX // 8 * 7  # the rest is the operator's
 _TOKEN: ContextVar[Token | None] = ContextVar("charged token", default=None)
@@ -161,7 +161,7 @@ class Shares:
                 raise
 
     async def admit(self, *, volumes: int = 0, snapshots: int = 0, jobs: int = 0, ids: int = 0) -> list[Change]:
-        """The present command may add so much. The caller holds the cluster-wide lock, and stores the returned changes.
+        """Admits what the current command adds. The caller holds the cluster-wide lock, and stores the result.
 
         :raises QuotaExceeded: its tenant has no room for that.
         """

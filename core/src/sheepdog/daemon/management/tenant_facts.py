@@ -22,14 +22,14 @@ from sheepdog.model.settings import SCHEDULE
 from sheepdog.model.shares import IDS, is_nearly_used
 from sheepdog.model.tokens import Token
 
-PATIENCE_S = 0.5  # then a report has the findings of the look before
-REST = 10  # times as long as a look took
+PATIENCE_S = 0.5  # then a report has the findings of the previous check
+REST = 10  # the pause after a check, as a multiple of its duration
 FINDINGS_MAX = 10  # of each kind
 
 
 @dataclass(eq=False, repr=False)
 class TenantFacts:
-    """Looks in the background, and only after a change, so that a health report stays quick with many tenants."""
+    """Checks in the background, and only after a change, so that a health report stays quick with many tenants."""
 
     _vdis: Vdis
     _listing: Listing

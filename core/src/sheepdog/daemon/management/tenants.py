@@ -1,9 +1,9 @@
 """The gate that every management command passes (docs/tenants.md).
 
 A command with ``bearer`` is carried out only while that token is valid. One with a restricted ``scope`` is a
-tenant's, and is refused unless this module has a rule for it. A rule decides under the cluster-wide lock, in the same
-turn as the change. ``terms`` says what a tenant may ask for, ``holdings`` keeps its quota, and ``shares`` its
-part of what all callers share.
+tenant's, and is refused unless this module has a rule for it. A rule decides under the cluster-wide lock, which stays
+held for the change. ``terms`` says what a tenant may ask for, ``holdings`` keeps its quota, and ``shares`` its part of
+what all callers share.
 """
 
 from __future__ import annotations

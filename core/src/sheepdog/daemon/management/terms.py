@@ -91,7 +91,7 @@ class Terms:
     def check_place(
         self, scope: Scope, name: bytes, its: Mapping[str, str], before: tuple[str, Mapping[str, str]] | None = None
     ) -> None:
-        """A volume may get that name and these labels: it stays in the scope, and enters no other tenant's.
+        """Checks that a volume with that name and these labels stays in the scope, and enters no other tenant's.
 
         :param before: the name and the labels that it has had, unless it is new.
         """
@@ -107,7 +107,7 @@ class Terms:
                     raise NotPermitted("that name or label belongs to another tenant; choose another one")
 
     def check_new_name(self, scope: Scope, name: bytes, *, had: bool = False) -> None:
-        """A volume may take the name: it gets no client that means another volume, and blocks no work of others.
+        """Checks that the name would attract no client of another volume, and block no work of others.
 
         :param had: the volume comes out of the trash under its own name, which may be older than the rules for names.
         """
