@@ -11,7 +11,7 @@ from sheepdog.model.settings import CHANGE_BYTES_MAX, Change, change_bytes
 
 
 def as_list(value: Any) -> list[Any]:  # Any: what CBOR carries, as in what follows
-    """:raises ProtocolError: it is none."""
+    """:raises ProtocolError: it is not a list."""
     if not isinstance(value, list):
         raise ProtocolError("a list of settings is missing")
     return value

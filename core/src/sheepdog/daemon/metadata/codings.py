@@ -1,8 +1,8 @@
-"""The cluster's record of what policy bytes mean (``schemes.py``): made once, the same on every member, and kept.
+"""The cluster's record of the plugin for each policy byte (``schemes.py``), which is the same on every member.
 
-A byte is recorded before the first volume with it is made, in the order of all changes, when every member has the
-plugin. Volumes that were there before the record was are taken up by the oldest member. Who comes with another meaning,
-or without the plugin, is no member (``admission.py``).
+A byte is recorded once, as an ordered change, before the first volume with it is created. Every member must have the
+plugin then. The oldest member records the bytes of volumes that are older than the record. A joiner with another plugin
+for a byte, or without the plugin, is refused (``admission.py``).
 
 The record is a table of the metadata. Without that feature, each node keeps it in the file ``redundancy``.
 """
@@ -55,10 +55,10 @@ class Codings:
         self._state.observe(self._changed)
 
     async def bind(self, policy: int, plugin: str = "") -> Coding:
-        """The byte is on record, and every member can read and write what is made with it.
+        """Records the byte's plugin, unless it is recorded already, after checking that every member has it.
 
         :param plugin: the one that is wanted, if it matters.
-        :raises InvalidParameters: it has another meaning, none, or one that some member does not know.
+        :raises InvalidParameters: the byte has another plugin, none, or one that some member lacks.
         """
         known = self._state.codings.get(policy)
         if known is None:
@@ -118,7 +118,7 @@ class Codings:
     def resume(self) -> None:
         self._state.codings.update(codings_of_rows({k: row.text or "" for k, row in self._settings.of(CODING).items()}))
 
-    # ---- what is there already
+    # ---- existing volumes
 
     def _changed(self) -> None:
         state = self._state

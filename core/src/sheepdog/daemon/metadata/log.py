@@ -85,9 +85,9 @@ class Log:
         return rows is self._rows and rows.position == self._position
 
     async def write(self, ctime: int, rows: Rows) -> None:
-        """The rows are durable as they are now.
+        """Makes the current rows durable.
 
-        :raises SheepdogError: they are not, and the file does not count as intact.
+        :raises SheepdogError: the write has failed, and the file does not count as intact.
         """
         async with self._writing:
             if self.has(rows):

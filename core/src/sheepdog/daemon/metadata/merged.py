@@ -30,9 +30,9 @@ from sheepdog.toolkit.settings_view import Edit, Key, Setting, View
 
 logger = logging.getLogger(__name__)
 
-KNOWN = "setting.known"  # what a sheep has that was set before
+KNOWN = "setting.known"  # settings from a sheep's file
 
-GONE_MAX = 1000  # settings that are remembered as taken back, for sheep that were away then
+GONE_MAX = 1000  # tombstones that are kept for sheep that have missed the removals
 RETRY_S = 5.0
 
 FORGOTTEN: Key = ("forgotten", b"")
@@ -53,9 +53,9 @@ class MergedSettings:
         self._settings: dict[Key, Setting] = {}
         self._saving = anyio.Lock()
         self._changes = 0
-        self._saved = (0, 0)  # cluster and count of changes that the file is about
-        self._brought = 0  # the cluster that knows what our file says, or is about to
-        self._replaceable = 0  # the cluster that knows it by now
+        self._saved = (0, 0)  # the cluster and the count of changes in the file
+        self._brought = 0  # the cluster to which the file's settings are being sent
+        self._replaceable = 0  # the cluster that has received them
         self._may_have_file = True
         self._merged: set[NodeId] = set()  # the members that have brought in their files, until all have
         membership.extra("settings", lambda: list(self._settings.items()) if self._in_use else [], self._restore)
@@ -74,7 +74,7 @@ class MergedSettings:
     # ---- on every member
 
     def put(self, edits: Iterable[Edit]) -> None:
-        """All get one new version."""
+        """Applies the edits, which all get the same new version."""
         version = self.newest + 1
         for subject, name, text in edits:
             self._take((subject, name), Setting(version, text))
@@ -84,7 +84,7 @@ class MergedSettings:
         if more or set(subjects) - set(SINCE_1_2):
             self.put([*more, *((subject, name, None) for subject in subjects)])
         else:
-            # Sheep of release 1.1 change nothing here, and all members must go on counting versions alike.
+            # Sheep of release 1.1 change nothing here, and all members must keep counting versions alike.
             for subject in subjects:
                 self._take((subject, name), Setting(self._view.of(subject)[name].version, None))
 
@@ -153,7 +153,7 @@ class MergedSettings:
             self._spawn(self._bring_in)
 
     async def _bring_in(self) -> None:
-        """The cluster knows what this sheep's file says, which is not replaced before that."""
+        """Sends the newer settings of this sheep's file to the cluster. The file is not replaced before that."""
         ctime, restarted = self._brought, not self._state.settings_complete
         stored: list[tuple[Key, Setting]] = []
         async with self._saving:
@@ -212,7 +212,7 @@ class MergedSettings:
                 self._settings, self._may_have_file = {}, False
 
     async def save(self) -> None:
-        """The file has what is set now. Who comes while it is being written shares the next time."""
+        """Writes the current settings to the file. Callers that arrive during a write share the next one."""
         async with self._saving:
             state = self._state
             now = (state.ctime, self._changes)
@@ -241,7 +241,7 @@ def _forgotten_up_to(settings: Iterable[tuple[Key, Setting]]) -> int:
 
 
 def _settings(value: Any) -> list[tuple[Key, Setting]]:
-    """:raises ProtocolError: these are none."""
+    """:raises ProtocolError: the value is not a list of settings."""
     found = []
     for one in as_list(value):
         match one:
@@ -258,7 +258,7 @@ def _pieces(settings: Iterable[tuple[Key, Setting]]) -> Iterator[list[tuple[Key,
 
 
 def _unpack(data: bytes, ctime: int) -> list[tuple[Key, Setting]]:
-    """What the file says of this cluster. A damaged one says nothing: the others have it, too."""
+    """The file's settings of this cluster. A damaged file counts as empty, because the others have them too."""
     if not data:
         return []
     try:

@@ -55,7 +55,7 @@ class OrderedSettings:
     # ---- changes, on every member
 
     def put(self, edits: Iterable[Edit]) -> None:
-        """All get one new version."""
+        """Applies the edits, which all get the same new version."""
         version = self._next_version()
         for subject, name, text in edits:
             volume = self._rows.put((subject, name), Setting(version, text))
@@ -114,7 +114,7 @@ class OrderedSettings:
         return not self.in_force or self._log.has(self.own)
 
     async def save(self) -> None:
-        """The copy that is in force is durable.
+        """Makes the copy that is in force durable.
 
         :raises SheepdogError: it cannot be written.
         """
@@ -133,7 +133,7 @@ class OrderedSettings:
         self.enforce()
 
     def enforce(self) -> None:
-        """The cluster's copy is in force, and replaces this node's own."""
+        """Puts the cluster's copy in force, in place of this node's own."""
         self.own, self._own_ctime, self._intact = self._rows, self._state.ctime, True
         self._state.settings_complete = self.in_force = True
         self._inherited = False
@@ -229,7 +229,7 @@ class OrderedSettings:
             self.enforce()
 
     def _admitted(self, node: NodeId, _: object) -> None:
-        """The first member has nobody to send its copy to."""
+        """The first member makes its own copy the cluster's, without a broadcast."""
         if node == self._state.me.id and self.has_copy:
             self._rows = self.own
 

@@ -45,7 +45,7 @@ class Position(NamedTuple):
 
 
 def unpack_position(value: Any) -> Position:  # Any: what CBOR carries
-    """:raises ProtocolError: it is none."""
+    """:raises ProtocolError: the value is not a position."""
     match value:
         case [int(epoch), int(term), int(revision), *_]:
             return Position(epoch, term, revision)
@@ -53,7 +53,7 @@ def unpack_position(value: Any) -> Position:  # Any: what CBOR carries
 
 
 def unpack_rows(value: Any) -> Iterator[Row]:  # Any: what CBOR carries
-    """:raises ProtocolError: these are none."""
+    """:raises ProtocolError: the value is not a list of rows."""
     if not isinstance(value, list):
         raise ProtocolError("the rows of the metadata are missing")
     for one in value:
@@ -65,7 +65,7 @@ def unpack_rows(value: Any) -> Iterator[Row]:  # Any: what CBOR carries
 
 
 class Rows:
-    """Is read and changed by subject and name, whatever the key of the row is."""
+    """The rows of all tables, accessed by subject and name, whatever the key of a row is."""
 
     def __init__(self, position: Position | None = None, rows: Iterable[Row] = ()) -> None:
         self.position = position or Position()
@@ -154,7 +154,7 @@ class Rows:
         self._fill(self._key(target), left)
 
     def release(self, name: bytes) -> dict[str, Setting]:
-        """No row has the name. Removes and returns the volume's settings, unless the trash keeps them."""
+        """Detaches the name from its rows. Removes and returns the volume's settings, unless the trash keeps them."""
         key = self._key(name)
         if name in self._keys:
             self._write(NAME, key, None)

@@ -189,7 +189,7 @@ class Settings(MetadataKeeper):
     # ---- changes
 
     async def change(self, changes: Sequence[Change]) -> None:
-        """All of this is set, or nothing is. It is on this node's disk, and with the feature on those of all members.
+        """Applies all changes or none, and stores them on this node, or with ``metadata`` on all members.
 
         :raises RequestError: AGAIN if one has another version by now than was expected.
         :raises InvalidParameters: something is too long, or there are too many.
@@ -225,7 +225,10 @@ class Settings(MetadataKeeper):
             await self.change_even_if_full(batch)
 
     async def store(self) -> None:
-        """The file has what is set now, or the log says why not. The other members have the settings too."""
+        """Writes the current settings to the file.
+
+        A failure is only logged, because the other members have them too.
+        """
         try:
             await self._keeper.save()
             if self._ordered.in_force:
@@ -266,7 +269,7 @@ class Settings(MetadataKeeper):
             self._keeper.put(edits)
 
     def record(self) -> None:
-        """The rows have the recorded state. The position advances in any case, so it stays equal on all members."""
+        """Writes the recorded state into its rows. The position always advances, so it stays equal on all members."""
         if self._ordered.in_force:
             self._ordered.put([edit for part in self.recorded for edit in part.edits()])
             self._spawn(self.store)
@@ -276,21 +279,21 @@ class Settings(MetadataKeeper):
         self._sequencer.after |= dict.fromkeys(changes, self.record)
 
     def volume_gone(self, name: bytes) -> None:
-        """Every member knows by now that there is no such volume."""
+        """Removes the settings of a deleted volume. Every member calls this at the same point in the order."""
         with self._keeping_selectors(name):
             self._keeper.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
         self._spawn(self.store)
 
     def volume_made(self, name: bytes) -> None:
-        """As ``volume_gone``: there is one."""
+        """As ``volume_gone``, for a new volume. Its name no longer leads to a renamed one."""
         if name in self.of(FORMER):
             self._keeper.put([(FORMER, name, None)])
             self._spawn(self.store)
 
     def volume_renamed(self, name: bytes, target: bytes, numbers: str) -> None:
-        """As ``volume_gone``: it has another name, by which its settings are found.
+        """As ``volume_gone``, for a renamed volume, whose settings move to the new name.
 
-        :param numbers: of the volume and its snapshots.
+        :param numbers: the vids of the volume and its snapshots.
         """
         more: list[Edit] = [
             *((FORMER, old, decode_name(target)) for old in [*self.former_names(name), name] if old != target),
