@@ -363,7 +363,7 @@ class VdiTable:
                     self.abandoned[state.vid] = node
 
     def drop_strangers(self, members: Collection[NodeId]) -> None:
-        """Only members have locks. Sheep of release 0.1.0 keep those of who left, and may have handed them over."""
+        """Releases the locks of nodes that are no members. Release 0.1.0 keeps those, and may have passed them on."""
         for state in self.with_locks():
             if state.owner is not None and state.owner not in members:
                 self.put(state.unlocked())
@@ -373,9 +373,9 @@ class VdiTable:
         return [self._states[vid] for vid in sorted(self._locked)]
 
     def return_node(self, node: NodeId, locks: Iterable[tuple[int, VdiState]]) -> None:
-        """``node`` is back and has its locks again, but for those of volumes that somebody else locked since.
+        """Gives a returning node its locks back, except for volumes that another node has locked since.
 
-        :param locks: what it says it had: the present vid, and the state as it knows it.
+        :param locks: the locks that it claims: the current vid, and the state as the node knows it.
         """
         for vid, theirs in locks:
             state = self._states.get(vid)
@@ -388,7 +388,10 @@ class VdiTable:
         self.abandoned = {vid: owner for vid, owner in self.abandoned.items() if owner != node}
 
     def move_lock(self, source: int, target: int) -> bool:
-        """Whoever holds the normal lock of ``source``, or did when it left, has that of ``target`` instead."""
+        """Moves the normal lock of ``source`` to ``target``, even if its owner has left.
+
+        Returns whether there was one.
+        """
         holder, heir = self._states.get(source), self._states.get(target)
         if holder is None or heir is None:
             return False
@@ -404,7 +407,7 @@ class VdiTable:
     # ---- families
 
     def children(self, vid: int) -> set[int]:
-        """The vids that were made on top of this one, also deleted ones."""
+        """The vids of the volume's children, including deleted ones."""
         return self._families.children(vid)
 
     def may_live_on(self, vid: int) -> bool:
@@ -427,6 +430,6 @@ class VdiTable:
         return found
 
     def dead_families(self) -> list[int]:
-        """All vids, ascending, of families of which every member is deleted and holds nothing any more."""
+        """All vids, ascending, of the families whose members are all deleted and freed."""
         families = self._families.extinct()
         return sorted(vid for family in families if self.going.keys().isdisjoint(family) for vid in family)
