@@ -100,7 +100,7 @@ class World:
             plane.recovery.membership_changed(old, True)
 
     def restart(self):
-        """Every member goes on in the same epoch after an end without warning."""
+        """Every member continues in the same epoch after a crash."""
         for member in self.members:
             plane = self.sheep[member]
             plane.recovery._started = False
@@ -119,7 +119,7 @@ class World:
                 await anyio.sleep(0.01)
 
     def object_on(self, *order, copies=2):
-        """A data object whose first holders among all sheep are exactly these, in order."""
+        """A data object whose first nodes among all sheep are exactly these, in order."""
         wanted = [self.sheep[number].node.id for number in order]
         for index in range(100_000):
             oid = data_oid(VID, index)

@@ -40,7 +40,7 @@ def test_another_plugin_changes_nothing() -> None:
 
 
 def test_two_claimants() -> None:
-    """Without a record the only one that knows the byte has it; of several somebody has to choose."""
+    """Without a record, a byte belongs to the only plugin that accepts it. Among several, the operator chooses."""
     factories = {"acme": Coder(), "copies": CopiesFactory(), "ec": Coder(2)}
 
     assert Schemes({"copies": CopiesFactory(), "ec": Coder(2)}, {}).coding(POLICY) == Coding("ec", 2)
@@ -55,7 +55,7 @@ def test_two_claimants() -> None:
 
 @pytest.mark.parametrize("present", [{}, {"ec": Coder(2)}])
 def test_missing_plugin(present: dict[str, Coder]) -> None:
-    """Volumes of a plugin that is not there, or makes other strips by now, are refused with what to install."""
+    """Volumes of a plugin that is missing, or has another shard format by now, are refused with what to install."""
     schemes = Schemes({"copies": CopiesFactory(), **present}, {POLICY: Coding("ec", 1)})
 
     with pytest.raises(

@@ -43,8 +43,10 @@ def test_deleted(store):
     ],
 )
 def test_lost_bytes(store, caplog, data):
-    """A file that a crash left without its bytes says nothing of its volume, least of all that it is deleted: whoever
-    returns from a crash tells what it knows, and a volume that is deleted anywhere is deleted."""
+    """An inode that a crash left without its bytes is ignored.
+
+    It must not count as deleted, because a volume that one sheep reports as deleted is deleted everywhere.
+    """
     keep(store, 0xA, data)
     with caplog.at_level(logging.WARNING):
         states = local_states(store)
@@ -58,7 +60,7 @@ def retire(store, vid: int, epoch: int) -> None:
 
 
 def test_set_aside(store):
-    """A volume whose inode lies only among what was set aside exists, as the newest version has it; a live one wins."""
+    """A volume with only stale inodes exists, as their newest version says. A live inode wins."""
     keep(store, 0xA, replace(ALIVE, snap_ctime=1).pack())
     retire(store, 0xA, 12)
     keep(store, 0xA, ALIVE.pack())
@@ -80,8 +82,7 @@ def test_set_aside_deleted(store):
 
 
 def test_set_aside_with_recycling(store):
-    """Where numbers are given back, what was set aside may be of a volume that gave its number back, unless there is
-    nothing else."""
+    """Where vids are recycled, stale inodes may be of freed vids, and count only if there is no live inode."""
     keep(store, 0xA, ALIVE.pack())
     retire(store, 0xA, 3)
     assert [state.vid for state in local_states(store, recycle=True)] == [0xA]

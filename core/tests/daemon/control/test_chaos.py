@@ -1,4 +1,4 @@
-"""Random faults from a seed: in the end everybody agrees, and what was acknowledged is there."""
+"""After random faults from a seed, all members agree, and every acknowledged change is there."""
 
 import random
 

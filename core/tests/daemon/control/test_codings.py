@@ -1,4 +1,4 @@
-"""All members agree which plugin makes the strips of a volume, and nobody joins who sees it differently."""
+"""All members agree on the plugin that encodes a volume's shards, and a sheep that disagrees cannot join."""
 
 import cbor2
 import pytest
@@ -23,7 +23,7 @@ async def bind(sheep, plugin=""):
 
 
 async def test_the_first_volume_decides():
-    """Its byte is on record everywhere, outlives a restart of all, and nobody without that plugin comes in."""
+    """Its byte is recorded on all members and survives their restart, and a sheep without that plugin is refused."""
     async with machines() as world:
         sheep = await world.start_all(0, 1, coders=("ec",))
         await sheep[0].format(copies=2)
@@ -44,7 +44,7 @@ async def test_the_first_volume_decides():
 
 
 async def test_several_know_the_byte():
-    """No volume is made before somebody has chosen; the choice needs the plugin on every member."""
+    """No volume is created before the operator has chosen a plugin, which every member must have."""
     async with machines() as world:
         first, second = await world.start_all(0, 1, coders=("acme", "ec"))
         await first.format(copies=2)

@@ -124,7 +124,7 @@ async def test_change_without_a_session():
 
 @pytest.mark.parametrize("lost", [False, True])
 async def test_restart(lost):
-    """When all are back the cluster goes on in its epoch, or begins one if a sheep came with other disks."""
+    """When all are back, the cluster continues in its epoch, or begins a new one if a sheep has other disks."""
     async with machines() as world:
         await world.kill(*await three(world))
         back = []
@@ -175,7 +175,7 @@ def test_no_more_members():
 
 
 def test_messages():
-    """What joins carry keeps the disks of all members, and takes no room for disks that nobody has."""
+    """A greeting carries the disks of all members, and takes no room for unused disk entries."""
     nodes = tuple(
         Node(NodeId.of("10.0.0.1", port), port % 3, 1, 5, tuple(node_disk(f"/{at}", at) for at in range(port)))
         for port in (1, 2, 32)

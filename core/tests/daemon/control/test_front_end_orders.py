@@ -68,7 +68,7 @@ class TestGatewayOrders(OrdersKit):
 
 @pytest.mark.anyio
 async def test_no_cluster_takes_no_orders():
-    """Before the format, and without any cluster at all, orders are refused with the reason, and nobody is healthy."""
+    """Before the format, management commands are refused with the reason, and the health is broken."""
     async with machines() as world:
         (sheep,) = await world.start_all(0)
         with pytest.raises(RequestError, match="Waiting for cluster to be formatted"):

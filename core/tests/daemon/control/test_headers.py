@@ -70,8 +70,10 @@ async def test_a_range():
 
 
 async def test_what_is_not_told():
-    """A sheep that does not answer, or has not checked yet what is outdated, and an inode that is not where it should
-    be: these volumes are left out, for the client to read. Of a hypervolume nobody counts the objects."""
+    """Volumes are left out if their primary is silent, has not checked its inodes yet, or lacks the inode.
+
+    The client then reads them itself. The objects of a hypervolume are not counted.
+    """
     async with machines() as world:
         sheep, _ = await three(world, [GiB] * 20)
         _, hyper = await sheep[0].new_vdi(b"hyper", size=GiB, store_policy=1)

@@ -55,7 +55,7 @@ async def test_normal_lock():
 
 
 async def test_without_locks():
-    """Where locks are not enforced everybody opens, and nothing is recorded."""
+    """Where locks are not enforced, every client can open the volume, and nothing is recorded."""
     async with machines() as world:
         one, two = await sheep_with_locks(world, flags=AUTO)
         assert [await sheep.lock(b"test") for sheep in (one, one, two)] == [0, 0, 0]
@@ -146,7 +146,7 @@ async def test_a_map_write_waits_until_the_others_are_invalidated(seed):
 
 
 async def test_lock_follows_snapshot():
-    """A normal lock goes on with the working volume, under whichever number its holder releases it."""
+    """A normal lock moves to the new working volume, and its owner can release it under either vid."""
     async with machines() as world:
         one, two = await sheep_with_locks(world)
         for number, release_by in ((TEST, TEST), (TEST + 1, TEST + 2)):
@@ -181,8 +181,10 @@ async def lose_session(world, lost, *others):
 
 
 async def test_lost_session():
-    """A sheep that lost its session has its locks back in the moment in which it is a member again, also that of a
-    volume that somebody made a snapshot of; but not of one that somebody else locked meanwhile, be it for a moment."""
+    """A sheep that lost its session regains its locks as it rejoins, even after a snapshot of the volume.
+
+    It does not regain a lock that another sheep has taken meanwhile, however briefly.
+    """
     async with machines() as world:
         one, two, three = await sheep_with_locks(world, 3)
         vids = {}
@@ -226,8 +228,10 @@ async def test_everybody_loses_the_session():
 
 
 async def test_closed_without_a_session():
-    """A volume that is closed while its sheep is no member is not locked again when the sheep is back; nor does closing
-    release what somebody else has locked by then."""
+    """A volume that is closed while its sheep is no member is not locked again when the sheep rejoins.
+
+    Nor does closing it release a lock that another sheep has taken by then.
+    """
     async with machines() as world:
         one, two = await sheep_with_locks(world)
         await one.new_vdi(b"other")
@@ -260,7 +264,7 @@ async def test_shared_after_a_lost_session():
 
 
 async def test_restart_drops_locks():
-    """After a restart of everybody no lock is left."""
+    """After a restart of all sheep, no lock is left."""
     async with machines() as world:
         sheep = await sheep_with_locks(world)
         await sheep[0].lock(b"test")

@@ -87,8 +87,7 @@ async def test_one_at_a_time(members):
 
 
 async def test_what_is_given_back_does_not_return(members):
-    """While the right is on its way back somebody asks for it: the table still names the former holder, who must not
-    take that for a new grant."""
+    """A request during a release finds the former owner in the table, which must not take that for a new grant."""
     first, second, _ = members
     await first.rights.take(5, OPEN)
 
@@ -107,7 +106,7 @@ async def test_what_is_given_back_does_not_return(members):
 
 
 async def test_given_back_while_the_cluster_does_not_answer(members):
-    """Whoever waits gets the right all the same, as soon as the cluster service takes the message."""
+    """A waiting party still gets the lease, as soon as the cluster driver takes the release."""
     first, second, _ = members
     await first.rights.take(5, OPEN)
 
@@ -148,7 +147,7 @@ async def test_each_turn_has_its_number(members):
 
 
 async def test_a_member_that_leaves_has_no_right(members):
-    """The next in the queue goes on."""
+    """The next party in the queue gets the lease."""
     first, second, _ = members
     await first.rights.take(5, OPEN)
     async with anyio.create_task_group() as tasks:
@@ -163,7 +162,7 @@ async def test_a_member_that_leaves_has_no_right(members):
 
 
 async def test_snapshot_takes_the_right_along(members):
-    """The volume goes on under another number, and its former one has no map to change any more."""
+    """The lease moves to the volume's new vid, and the former vid has none any more."""
     first, second, _ = members
     await first.rights.take(5, OPEN)
     for member in members:
@@ -195,7 +194,7 @@ async def test_who_waits_asks_again_after_a_lost_session(members):
 
 
 async def test_never_two_at_once(members):
-    """Whoever comes back from asking has the right, and no other party has it, however requests cross on their way."""
+    """A party whose request returns has the lease, and no other has it, however the requests interleave."""
 
     async def party(member, kind):
         for turn in range(10):
@@ -214,7 +213,7 @@ async def test_never_two_at_once(members):
 
 
 async def test_what_another_caller_gives_back(members):
-    """A request that was answered while another caller here gave the right back begins anew."""
+    """A request that was answered while another local caller released the lease starts again."""
     first, _, _ = members
     await first.rights.take(5, CLASSIC)
     first.wire.slow = anyio.Event()

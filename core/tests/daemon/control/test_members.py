@@ -43,7 +43,7 @@ async def test_gather_and_format():
 
 
 async def test_oldest_dies():
-    """The others go on without the sheep that started first, in the next epoch."""
+    """The others continue without the sheep that started first, in the next epoch."""
     async with machines() as world:
         first, *others = await formatted(world, 3)
         await world.kill(first)
@@ -56,7 +56,7 @@ async def test_oldest_dies():
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 async def test_every_order_of_death(order):
-    """Whoever dies when, the cluster runs again exactly when the last survivor's members are back."""
+    """In whatever order the sheep die, the cluster runs again exactly when the last epoch's members are back."""
     async with machines() as world:
         sheep = await formatted(world, 3)
         for step, number in enumerate(order[:-1]):
@@ -185,7 +185,7 @@ async def test_mixed_strategies():
 
 
 async def test_clean_nodes_first():
-    """The old configuration wins over sheep that were never formatted, whoever starts first."""
+    """The old configuration wins over sheep that were never formatted, whichever starts first."""
     async with machines() as world:
         old = await formatted(world, 3)
         ctime = old[0].state.ctime
@@ -203,7 +203,7 @@ async def test_clean_nodes_first():
 
 
 async def test_shutdown_and_return():
-    """After shutdown the cluster waits for everybody, then goes on in the same epoch without recovery."""
+    """After a shutdown the cluster waits for all members, then continues in the same epoch without recovery."""
     async with machines() as world:
         sheep = await formatted(world, 4)
         await sheep[2].ask(Op.SHUTDOWN)
@@ -311,11 +311,11 @@ async def test_operation_during_session_loss():
 
 
 async def test_welcomer_dies_while_joining():
-    """The oldest member dies right after it accepted somebody: another one hands over the state."""
+    """If the oldest member dies right after it has accepted a joiner, another member transfers the state."""
     async with machines() as world:
         sheep = await formatted(world, 3)
         await sheep[0].new_vdi(b"test")
-        world.cut.add(sheep[0].node.id)  # it can broadcast, but nobody can fetch from it
+        world.cut.add(sheep[0].node.id)  # it can broadcast, but no sheep can fetch from it
         joiner = world.start(3)
         await world.until(lambda: any("7003" in n.id.text for n in sheep[1].state.ring.nodes), "acceptance")
         await world.kill(sheep[0])
@@ -326,7 +326,7 @@ async def test_welcomer_dies_while_joining():
 
 
 async def test_all_old_members_die_while_joining():
-    """Nobody is left who knew the state: the joiner goes on with what its own disks say."""
+    """If no member with the state is left, the joiner continues from its own disks."""
     async with machines() as world:
         (old,) = await formatted(world, 1)
         world.cut.add(old.node.id)
@@ -385,7 +385,7 @@ async def test_kill_node():
 
 
 async def test_replicated_settings():
-    """Defaults and switches reach everybody, and whoever joins later."""
+    """Defaults and switches reach all members, including those that join later."""
     async with machines() as world:
         sheep = await formatted(world, 2)
         assert (await sheep[0].ask(Op.ALTER_CLUSTER_COPY, ClusterRequest(copies=4))).result == 0

@@ -1,4 +1,4 @@
-"""What travels through the cluster driver: round trips, bounds, and bytes that nobody should send."""
+"""The payloads of the cluster driver: round trips, limits, and malformed bytes."""
 
 import anyio
 import cbor2
@@ -230,7 +230,7 @@ class Order:
 
 @pytest.mark.anyio
 async def test_sections_exclude_each_other():
-    """Between two sheep only one is inside; everybody applies the same changes in the same order."""
+    """Only one of two sheep has the cluster-wide lock, and both apply the same changes in the same order."""
     order = Order()
     inside = []
 
@@ -257,7 +257,7 @@ async def test_sections_exclude_each_other():
 
 @pytest.mark.anyio
 async def test_abandoned_section_is_released():
-    """A holder that fails or is cancelled does not keep the others out."""
+    """A task that fails or is cancelled releases the cluster-wide lock."""
     order = Order()
     one, two = order.members.values()
     async with anyio.create_task_group() as tasks:
@@ -281,7 +281,7 @@ async def test_abandoned_section_is_released():
 
 @pytest.mark.anyio
 async def test_left_passes_the_turn_on():
-    """When a holder's Left is delivered the next one's turn comes; what the dead one still sent counts for nothing."""
+    """When the owner's Left is delivered, the next claim gets the lock. The dead sheep's late changes are ignored."""
     order = Order()
     one, two = order.members.values()
     async with anyio.create_task_group() as tasks:

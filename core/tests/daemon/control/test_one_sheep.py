@@ -46,7 +46,7 @@ async def test_format():
 
 
 async def test_unknown_store():
-    """A store that nobody installed is refused, and nothing changes."""
+    """A store that is not installed is refused, and nothing changes."""
     async with machines() as world:
         (sheep,) = await world.start_all(0)
         assert (await sheep.format(store="farm")).result == Result.NO_STORE

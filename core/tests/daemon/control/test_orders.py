@@ -82,7 +82,7 @@ async def test_two_snapshots_at_once(late):
 
 
 async def test_going_back_to_a_snapshot():
-    """A child of an older snapshot is just that, also if that one got its tag when somebody went back before."""
+    """A child of an older snapshot is based on it, even if that snapshot got its tag in an earlier rollback."""
     async with machines() as world:
         sheep = await one_sheep(world)
         await sheep.new_vdi(b"test", size=16 * MiB)
@@ -194,7 +194,7 @@ async def test_a_deletion_goes_on_after_a_restart(flags):
 
 
 async def test_a_deletion_whose_inode_is_lost(monkeypatch):
-    """Nobody has the inode any more in the middle of a deletion: it ends, and nobody waits for ever."""
+    """A deletion whose inode is lost in the middle still ends, so that no client waits for ever."""
     monkeypatch.setattr("sheepdog.daemon.jobs.runner.RETRY_S", 0.05)
     async with machines() as world:
         sheep = await one_sheep(world)
@@ -227,7 +227,7 @@ async def test_a_refused_deletion_changes_nothing():
 
 
 async def test_what_is_in_use_stays():
-    """Deletion and rollback name who has the volume open, at whichever sheep, and do it all the same by force."""
+    """Deletion and rollback name the clients that have the volume open on any sheep, and proceed if forced."""
     async with machines() as world:
         one, two = await world.start_all(0, 1)
         await one.format(flags=int(AUTO | ClusterFlag.USE_LOCK))
@@ -255,7 +255,7 @@ async def test_what_is_in_use_stays():
 
 
 async def test_rollback():
-    """The volume is what the snapshot was, what was written since is freed, and numbers go on as if it never was."""
+    """The volume has the snapshot's content, later writes are freed, and the discarded state takes no snapshot id."""
     async with machines() as world:
         sheep = await one_sheep(world)
         await sheep.new_vdi(b"test", size=40 * MiB)

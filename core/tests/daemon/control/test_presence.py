@@ -1,4 +1,4 @@
-"""Volumes whose inode nobody can read: they keep their name, and go when somebody says so."""
+"""Volumes whose inode is unreadable keep their name, and the operator can delete them."""
 
 import anyio
 import pytest
@@ -22,7 +22,7 @@ async def cluster(world, count=2):
 
 
 def lose(world, vid):
-    """Whoever has the inode is gone."""
+    """Removes all replicas of the inode."""
     del world.space.pages[inode_oid(vid)]
 
 
@@ -41,8 +41,7 @@ async def test_keeps_its_name():
 
 
 async def test_is_deleted():
-    """Whoever knows that it will not come back deletes it like any other; then the name is free, also when all sheep
-    were restarted."""
+    """An unreadable volume can be deleted like any other. Its name is then free, even after a restart of all."""
     async with machines() as world:
         one, two = await cluster(world)
         _, vid = await one.new_vdi(b"vm")
@@ -103,7 +102,7 @@ def test_names_in_messages():
 
 
 async def test_names_of_volumes_that_others_wrote():
-    """A volume whose inode was written by a client has a name as soon as somebody looked it up."""
+    """A volume whose inode was written by a client has a name after its first lookup."""
     async with machines() as world:
         one, _ = await cluster(world)
         _, vid = await one.new_vdi(b"vm")
@@ -148,7 +147,7 @@ async def test_after_a_restart():
 
 
 async def test_interrupted_snapshot():
-    """What a sheep wrote down while somebody made a snapshot does not make the volume one if that was taken back."""
+    """A table that was saved during a snapshot does not make the volume a snapshot if that was rolled back."""
     async with machines() as world:
         sheep = await cluster(world)
         _, vid = await sheep[0].new_vdi(b"vm")
@@ -186,7 +185,7 @@ async def test_deleted_volumes_after_a_restart():
 
 
 async def test_joiner_tells():
-    """A sheep that comes to a cluster in which nobody has heard of a volume tells the others."""
+    """A joiner announces a volume that no member knows."""
     async with machines() as world:
         sheep = await cluster(world)
         _, vid = await sheep[0].new_vdi(b"vm")

@@ -1,4 +1,4 @@
-"""Another name changes nothing else, whoever dies meanwhile."""
+"""A rename changes nothing but the name, whichever sheep dies meanwhile."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is scheduled is done once, whoever is alive, and nothing more is kept than was said."""
+"""Scheduled work runs once, whichever members are alive, and keeps no more than its retention says."""
 
 import calendar
 import time
@@ -198,7 +198,7 @@ async def test_labels_and_one_moment():
 
 
 async def test_idle_volumes():
-    """What nobody writes to needs no further snapshot, and keeps the one it has; growing, and freeing, is writing."""
+    """An unchanged volume gets no further snapshot, and keeps the one it has. Growing and freeing are changes."""
     async with machines() as world:
         (sheep,) = await world.start_all(0)
         await sheep.format()
@@ -220,7 +220,7 @@ async def test_idle_volumes():
 
 
 async def test_failures_are_told():
-    """It is tried again, and everybody knows why it failed until it is done."""
+    """A failed run is retried, and all members know the reason until it succeeds."""
     async with machines() as world:
         one, two = await world.start_all(0, 1)
         await one.format()

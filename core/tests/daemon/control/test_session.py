@@ -26,10 +26,10 @@ class Session(ClusterSession):
         return True
 
     async def broadcast(self, payload):
-        """Nobody hears it."""
+        """Drops the message."""
 
     async def update(self, node):
-        """Nobody sees it."""
+        """Drops the record."""
 
     async def events(self):
         await trio.sleep(self.seconds)
@@ -38,7 +38,7 @@ class Session(ClusterSession):
 
 
 class Driver(ClusterDriver):
-    """Each join gives a session that lasts as ``lives`` says; ``None``: there is nobody to join."""
+    """Each join gives a session that lasts as ``lives`` says. ``None`` means that the service is unavailable."""
 
     def __init__(self, lives):
         self.lives = list(lives)
@@ -67,7 +67,7 @@ class Keeper(SessionKeeper):
         """There is none."""
 
     def _ended(self):
-        """Nobody waits."""
+        """Does nothing, because no task waits."""
 
 
 def pauses(lives, me=ME):
@@ -99,5 +99,5 @@ def test_sessions_lost_one_after_the_other():
 
 
 def test_nobody_there():
-    """Whoever waits for the coordination service is there soon after it."""
+    """A sheep that waits for the coordination service retries without backing off."""
     assert pauses([None] * 5) == [REJOIN_S] * 5

@@ -36,7 +36,7 @@ async def test_all_have_the_same():
 
 
 async def test_who_was_away():
-    """What was changed meanwhile counts, whoever founds the cluster again."""
+    """Changes made during an absence count, whichever sheep starts the cluster again."""
     async with machines() as world:
         first, second = await world.start_all(0, 1)
         await first.format(copies=2)

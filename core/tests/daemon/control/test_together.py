@@ -32,7 +32,7 @@ async def found(sheep, tag):
 
 
 async def test_all_of_them():
-    """The volumes go on, every gateway knows the snapshots, and the tag is taken."""
+    """The volumes continue, every gateway knows the snapshots, and the tag is taken."""
     async with machines() as world:
         one, two = await world.start_all(0, 1)
         before = await volumes(world, one)

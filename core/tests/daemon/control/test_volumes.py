@@ -141,8 +141,10 @@ async def test_long_line_of_snapshots():
 
 
 async def test_snapshot_that_was_known():
-    """A snapshot that was read once is not found any more when it was deleted, nor by a tag that a client replaced; one
-    that nobody can read now is not found missing."""
+    """A cached snapshot is not found after its deletion, nor by a tag that a client has replaced.
+
+    One that is unreadable now is not reported as missing.
+    """
     async with machines() as world:
         one, two = await world.start_all(0, 1)
         await one.format()
@@ -334,8 +336,10 @@ async def test_halted_create():
 @pytest.mark.parametrize("everybody", [True, False])
 @pytest.mark.parametrize("step", range(6))
 async def test_snapshot_survives_a_crash(step, everybody):
-    """A sheep (or all of them) dies after any step of a snapshot: no data is lost, the name keeps one working volume,
-    and what was begun is completed or taken back by the next operation."""
+    """One sheep or all die after any step of a snapshot.
+
+    No data is lost, the name keeps one working volume, and the next operation completes or rolls back the snapshot.
+    """
     async with machines() as world:
         one, two = await world.start_all(0, 1)
         await one.format()

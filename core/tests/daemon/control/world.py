@@ -156,7 +156,7 @@ class ObjectSpace:
 
 
 class AnyCode(CopiesFactory):
-    """Knows every policy; here nothing is ever made into strips."""
+    """Accepts every policy. These tests never encode shards."""
 
     def accepts(self, policy):
         return True

@@ -73,7 +73,7 @@ def elsewhere(sheep):
 
 
 async def test_any_length_and_place(make_store, served):
-    """Every holder answers from its own copy, byte for byte."""
+    """Every replica node answers from its own replica, byte for byte."""
     rng = random.Random(1)
     places = [(rng.randrange(OBJECT - 65536), rng.choice((1, 512, BLOCK, 65536))) for _ in range(40)]
     places += [(0, BLOCK), (OBJECT - BLOCK, BLOCK)]
@@ -93,7 +93,7 @@ async def test_any_length_and_place(make_store, served):
 
 
 async def test_counted_by_volume(make_store, served):
-    """Where somebody wants to know how long reads of a volume take, these count as well, each once."""
+    """While the loads of volumes are measured, these reads count too, each once."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
         plane = sheep[0]
@@ -230,7 +230,7 @@ async def test_flood(make_store, served, monkeypatch, limit, value):
 
 
 async def test_corrupt(make_store, served, tmp_path):
-    """Bytes that are not what was stored never reach the client, and somebody hears of them."""
+    """Corrupt bytes never reach the client, and are reported."""
 
     def make(number):
         return checksummed(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
@@ -249,7 +249,7 @@ async def test_corrupt(make_store, served, tmp_path):
 
 
 async def test_corrupt_elsewhere(make_store, served, tmp_path):
-    """The primary is asked once; then another holder answers."""
+    """The primary is asked once, and then another replica node answers."""
 
     def make(number):
         return checksummed(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
@@ -269,7 +269,7 @@ async def test_corrupt_elsewhere(make_store, served, tmp_path):
 
 @pytest.mark.parametrize("cached", [True, False])
 async def test_large_read_leaves_the_loop_free(make_store, monkeypatch, cached):
-    """A worker reads it. Where that finds nothing in the cache, or meets a write, the answer is right all the same."""
+    """A worker thread reads it. The answer is right even if that misses the cache or meets a write."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
         store, threads = sheep[0].store, []

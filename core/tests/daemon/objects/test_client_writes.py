@@ -86,7 +86,7 @@ async def test_written_and_counted(make_store):
 
 
 async def test_large_writes_in_huge_pages(make_store, monkeypatch):
-    """At the gateway and at the holders; memory that is used again shows nothing of the write before."""
+    """The gateway and the replica nodes use them, and reused memory shows nothing of the previous write."""
     taken = Mock(wraps=huge_pages.take)
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)

@@ -1,4 +1,4 @@
-"""Copy-on-write: every holder makes its shard by itself, with little memory, and all come to the same content."""
+"""Copy-on-write: every node builds its own shard, with little memory, and all get the same content."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def served(sheep, opcode):
 
 
 def copies_of(sheep, oid, offset=0, length=4 * MiB):
-    """What the holders have in the range, each content once."""
+    """The distinct contents of the range on the replica nodes."""
     found = set()
     for plane in sheep:
         if plane.store.exists(ShardKey(oid)):
@@ -92,7 +92,7 @@ def expected(offset=8192):
 
 
 async def test_everybody_takes_its_own(make_summed):
-    """With the source at hand no object goes over the network, and nobody has it in memory: here 64 MiB."""
+    """With a local source, no object crosses the network, and no node has its 64 MiB in memory."""
     async with planes(3, make_summed, sheepdog_transport) as sheep:
         source = await store_source(sheep, 0, shift=26)
         target = data_oid(CHILD, 0)
@@ -123,7 +123,7 @@ async def test_in_pieces(make_store, count):
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
 
-        assert peak < 32 * MiB  # of three holders and whoever they read from, in one process
+        assert peak < 32 * MiB  # of three replica nodes and their sources, in one process
         assert served(sheep, Op.READ_PEER) >= 2 * 64
         assert copies_of(sheep, target, length=3 * MiB) == {expected()[: 3 * MiB]}
         assert copies_of(sheep, target, offset=63 * MiB, length=MiB) == {OLD[:MiB]}
@@ -161,7 +161,7 @@ async def test_a_source_that_may_be_outdated(make_summed):
 
 
 async def test_a_corrupt_source(make_summed):
-    """Bytes that a disk has changed are copied with the checksums of the right ones, so nobody gets to see them."""
+    """Bytes that a disk has changed are copied with the original checksums, so no client sees them."""
     async with planes(3, make_summed, sheepdog_transport) as sheep:
         source = await store_source(sheep, 0)
         target = data_oid(CHILD, 0)
@@ -177,7 +177,7 @@ async def test_a_corrupt_source(make_summed):
 
 
 async def test_a_corrupt_source_without_another_way(make_summed):
-    """Whoever would read a corrupt copy is told so, and the object comes from those that are right."""
+    """A node that would read a corrupt replica gets an error, and the object comes from the intact ones."""
     async with planes(3, make_summed, sheepdog_transport) as sheep:
         source = await store_source(sheep, 0)
         target = data_oid(CHILD, 0)
@@ -266,7 +266,7 @@ async def test_no_source(make_summed):
 
 @pytest.mark.parametrize("shift", [22, 25])
 async def test_strips(make_summed, shift):
-    """Each strip is made of its fellow, parity too: any two of three give the new object."""
+    """Each shard is copied from its counterpart, parity too, so any two of three give the new object."""
     async with planes(3, make_summed, sheepdog_transport, factories=(sheepdog_redundancy(),)) as sheep:
         for plane in sheep:
             plane.state.copy_policy = 0x11
@@ -291,7 +291,7 @@ async def test_strips(make_summed, shift):
 
 
 async def repaired(sheep, oid):
-    """All strips are there again."""
+    """Resyncs the object, which restores all its shards."""
     primary = next(plane for plane in sheep if plane.placer.placement(oid).here)
     results = []
     with primary.batcher:

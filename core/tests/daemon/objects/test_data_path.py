@@ -34,7 +34,7 @@ def whole(plane, oid, length=OBJECT):
 
 
 async def test_write_reaches_every_copy(make_store):
-    """What is acknowledged is on every holder, whichever gateway took it, and every gateway reads it."""
+    """An acknowledged write is on every replica node, whichever gateway took it, and every gateway reads it."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         for index, gateway in enumerate(sheep):
             oid = data_oid(0x123456, index)
@@ -47,7 +47,7 @@ async def test_write_reaches_every_copy(make_store):
 
 
 async def test_concurrent_writers_leave_equal_copies(make_store):
-    """Overlapping writes through three gateways end in the same order on every holder."""
+    """Overlapping writes through three gateways end in the same order on every replica node."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         oid = data_oid(0x111111, 7)
         await sheep[0].objects.create(oid, 0, b"")
@@ -111,7 +111,7 @@ async def test_missing_object(make_store):
 
 
 async def test_lost_copy_is_replaced_by_a_write(make_store):
-    """A holder that lost its copy gets the whole object back before the next write is acknowledged."""
+    """A node that lost its replica gets the whole object back before the next write is acknowledged."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         oid = data_oid(0x123456, 1)
         await sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))
@@ -123,7 +123,7 @@ async def test_lost_copy_is_replaced_by_a_write(make_store):
 
 
 async def test_lost_primary_copy_is_fetched_by_a_write(make_store):
-    """A primary without its copy takes one from another holder, so the write does not fail."""
+    """A primary without its replica fetches one from another node, so the write does not fail."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         oid = data_oid(0x123456, 1)
         await sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))
@@ -136,7 +136,7 @@ async def test_lost_primary_copy_is_fetched_by_a_write(make_store):
 
 
 async def test_holder_gone(make_store):
-    """With a holder dead, a write ends once the next epoch leaves it out."""
+    """With a replica node dead, a write ends once the next epoch leaves that node out."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         oid = data_oid(0x123456, 1)
         await sheep[0].objects.create(oid, 0, b"a" * 4096)

@@ -1,4 +1,4 @@
-"""The data path when answers get lost, epochs begin in the middle, and nobody knows what was carried out."""
+"""The data path when responses get lost, epochs begin during a request, and outcomes are unknown."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_one_result_of_many(results, outcome, divergent):
 
 
 def test_holders_remember_until_it_is_settled():
-    """The low-water mark stays below an incomplete change: the primary may die before it is settled."""
+    """The low-water mark stays below an incomplete change, because the primary may die before the resync."""
     unsettled = Unsettled()
     first, second, third = (unsettled.begin(oid) for oid in (1, 2, 3))
     unsettled.end(first, True)
@@ -129,7 +129,7 @@ def test_holders_remember_until_it_is_settled():
 
 
 def test_memory_of_applied_changes_is_bounded():
-    """What a holder can no longer remember as applied it marks, so it is settled rather than forgotten."""
+    """A replica node marks the changes that overflow its log, so they are resynced and not forgotten."""
     unsettled = Unsettled()
     log = deque()
     for number in range(1, LOG_MAX + 11):
@@ -140,7 +140,7 @@ def test_memory_of_applied_changes_is_bounded():
 
 
 def test_low_water_across_the_wrap():
-    """Numbers go on after the largest one, and older ones are still known to be older."""
+    """Sequence numbers wrap after the largest one, and older ones still compare as older."""
     unsettled = Unsettled()
     unsettled._next = unsettled.low_water = 0xFFFFFFFE
     numbers = [unsettled.begin(oid) for oid in (1, 2, 3)]
@@ -160,7 +160,7 @@ def test_low_water_across_the_wrap():
 
 
 async def test_change_that_waited_through_a_new_ring(make_store):
-    """A change whose turn comes under another ring goes to the holders of that ring, or is not acknowledged."""
+    """A queued change that starts under another ring goes to the nodes of that ring, or is not acknowledged."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         primary = primary_of(sheep, OID)
         await primary.objects.create(OID, 0, b"a" * 512)
@@ -194,7 +194,7 @@ async def test_change_that_waited_until_the_session_was_lost(make_store):
 
 
 async def test_write_waits_for_a_former_holder(make_store):
-    """When an object has moved, no write is acknowledged while a former holder may still serve the older copy."""
+    """After a move, no write is acknowledged while a former replica node may still serve the older version."""
     async with planes(4, make_store, sheepdog_transport, copies=2) as sheep:
         nodes = [plane.node for plane in sheep]
         for plane in sheep[:3]:
@@ -230,7 +230,7 @@ async def test_write_waits_for_a_former_holder(make_store):
 
 
 async def test_primary_that_cannot_fetch_its_copy_now(make_store):
-    """While nobody can say whether an object exists, the client waits; it is not told that there is none."""
+    """While it is unknown whether an object exists, the client waits, and is not told that there is none."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         primary = primary_of(sheep, OID)
         await primary.objects.create(OID, 0, b"a" * 512)
@@ -270,7 +270,7 @@ async def test_sheep_do_not_wait_for_each_other(make_store, monkeypatch):
 
 
 async def test_removal_does_not_outlive_its_epoch(make_store):
-    """A private object whose removal was not over before a new epoch stays: its owner may have made it anew."""
+    """A private object whose removal was overtaken by a new epoch stays, as its owner may have created it again."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         vid, index = 0xA, next(
             index for index in range(64)
@@ -367,7 +367,7 @@ async def test_reference_is_dropped_once_when_the_answer_is_lost(make_store):
 
 
 async def test_reference_is_dropped_once_when_a_holder_fails(make_store):
-    """A drop that the primary has carried out counts; a holder that missed it is brought in step."""
+    """A drop that the primary has carried out counts, and a replica node that missed it is resynced."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         ledger = await make_ledger(sheep)
         primary = primary_of(sheep, ledger)
@@ -408,7 +408,7 @@ async def test_map_that_cannot_be_read(make_store, trouble):
 
 @pytest.mark.parametrize("refused", [0, 1, 2])
 async def test_corrupt_copies_beside_holders_that_do_not_answer(make_store, refused):
-    """While any holder that does not answer may have a good copy, a read waits for it, however many are corrupt."""
+    """While a silent replica node may have an intact replica, a read waits for it, however many are corrupt."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await sheep[0].objects.create(OID, 0, b"right")
         reader = sheep[0]

@@ -77,7 +77,7 @@ async def test_pieces_free_an_object(make_store):
 
 
 async def test_strips(make_store):
-    """Whole stripes of zeros are zeros in every strip: all holders give the space back, parity included."""
+    """Whole stripes of zeros are zeros in every shard, so all nodes free the space, parity included."""
     factories = (sheepdog_redundancy(),)
     async with planes(6, make_store, sheepdog_transport, copies=6, factories=factories) as sheep:
         for plane in sheep:
@@ -117,7 +117,7 @@ async def test_objects_that_stay(make_store, kind):
 
 
 async def test_removed_meanwhile(make_store):
-    """The volume gives up the object as a whole while parts of it are being discarded: nobody waits for ever."""
+    """The volume frees the whole object while parts of it are being discarded, and no request waits for ever."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         for seed in range(10):
             await make_object(sheep, random_bytes(seed, OBJECT))
@@ -202,7 +202,7 @@ async def test_writes_meanwhile(make_store, seed):
 
 
 async def test_holder_of_an_older_release(make_store):
-    """A holder that does not know discards gets zeros."""
+    """A replica node that does not know discards gets zeros."""
     async with planes(2, make_store, sheepdog_transport) as sheep:
         await make_object(sheep, random_bytes(1, OBJECT))
         for plane in sheep:

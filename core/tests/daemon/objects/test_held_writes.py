@@ -1,4 +1,4 @@
-"""Writes to objects that a holder lacks: they wait for its copy, and the copy has them all, in order."""
+"""Writes to an object that a replica node lacks wait for its fetch, and are then all applied in order."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def anyio_backend():
 
 
 class _Interrupted:
-    """The fetches of one sheep stop after their first piece, until they may go on."""
+    """Pauses the fetches of one sheep after their first piece, until ``go`` is set."""
 
     def __init__(self, plane):
         self.begun, self.go = anyio.Event(), anyio.Event()
@@ -77,7 +77,7 @@ async def _write_meanwhile(w, interrupted, oid, gateway):
 @pytest.mark.anyio
 @pytest.mark.timeout(60)
 async def test_a_holder_lacks_the_object(make_store):
-    """What is written while a new holder's copy is on its way is in that copy, and needs no settling."""
+    """Writes during a new node's fetch end up in its replica, and need no resync."""
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)
         await w.sheep[0].objects.create(oid, 0, random_bytes(3, OBJECT))
@@ -92,7 +92,7 @@ async def test_a_holder_lacks_the_object(make_store):
 @pytest.mark.anyio
 @pytest.mark.timeout(60)
 async def test_the_primary_lacks_the_object(make_store):
-    """Changes wait at a primary for its copy, and go on from there: nobody has to try again."""
+    """Changes wait at a primary for its fetch, and then continue without a retry."""
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)
         await w.change(1, 2)
@@ -106,7 +106,7 @@ async def test_the_primary_lacks_the_object(make_store):
 
 
 class _Scene:
-    """A holder that lacks one object, and two writes that wait for it."""
+    """A replica node that lacks one object, and two writes that wait for it."""
 
     def __init__(self):
         self.state = SimpleNamespace(epoch=5)

@@ -1,4 +1,4 @@
-"""The order of an object is with the gateway that writes it, and comes back when anybody else changes the object."""
+"""The gateway that writes an object gets its write lease, and returns it when another sheep changes the object."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def lent(sheep, oid=OID):
 
 @pytest.mark.parametrize("durable", [False, True])
 async def test_one_hop(make_store, durable):
-    """Writes of all sizes go straight to the holders, and are in every copy."""
+    """Writes of all sizes go straight to the replica nodes, and are in every replica."""
     async with planes(3, make_store, sheepdog_transport, durable=durable) as sheep:
         _, gateway, _, client, content = await lent(sheep)
         before = forwarded(sheep)
@@ -86,7 +86,7 @@ async def test_one_hop(make_store, durable):
 
 @pytest.mark.parametrize("durable", [False, True])
 async def test_without_a_copy(make_store, durable):
-    """A gateway that stores nothing of the object orders it as well, until a holder writes."""
+    """A gateway without a replica of the object gets the lease too, until a replica node writes."""
     async with planes(4, make_store, sheepdog_transport, copies=3, durable=durable) as sheep:
         _, gateway, holder, client, content = await lent(sheep)
         holders = [plane for plane in sheep if plane.placer.placement(OID).local]

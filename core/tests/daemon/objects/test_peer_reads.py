@@ -59,7 +59,7 @@ async def read(plane, offset, length, oid=OID):
 
 
 async def begin(sheep):
-    """(A sheep without a copy, the primary, the other holder.)"""
+    """Returns a sheep without a replica, the primary, and the other replica node."""
     for plane in sheep:
         plane.state.vdis.put(VdiState(VID, block_size_shift=22, copies=2))
     await sheep[0].objects.create(OID, 0, CONTENT)
@@ -113,7 +113,7 @@ def break_off(primary):
 
 @pytest.mark.parametrize("what", [lose, close_gate, break_off])
 async def test_something_is_in_the_way(make_store, served, what):
-    """Then another holder answers, or the primary later."""
+    """Then another replica node answers, or the primary does later."""
     async with planes(3, make_store, sheepdog_transport, copies=2) as sheep:
         far, primary, _ = await begin(sheep)
         what(primary)

@@ -93,7 +93,7 @@ async def begin(sheep, served):
     for _ in range(50):
         assert await guest.write(BLOCK, random_bytes(3, BLOCK)) == 0
         if served.since() >= 3 * BLOCK:
-            break  # to the primary, and from there to two holders
+            break  # to the primary, and from there to two replica nodes
     else:
         raise AssertionError("no write came in one piece everywhere")
     return guest, bytearray(random_bytes(2, BLOCK) + random_bytes(3, BLOCK) + random_bytes(1, 4 << 20)[2 * BLOCK :])
@@ -175,7 +175,7 @@ async def test_another_epoch(make_store, served):
 
 
 async def test_a_snapshot(make_store, served):
-    """What has become a snapshot is not written to any more, whoever hears of it first."""
+    """A volume that has become a snapshot takes no more writes, whichever sheep learns of it first."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         guest, content = await begin(sheep, served)
         know([plane for plane in sheep if plane.placer.placement(OID).here], copies=3, snapshot=True)
@@ -303,7 +303,7 @@ class Disk(LocalStore):
 
 @pytest.mark.parametrize("at_primary", [True, False])
 async def test_durable_everywhere(make_store, served, at_primary):
-    """Without ``-n`` a write is answered when the last holder has flushed it, also one that the batch decoder took."""
+    """Without ``-n``, a write is answered when all replica nodes have flushed it, also on the fast path."""
     async with planes(3, lambda number: Disk(make_store(number)), sheepdog_transport, durable=True) as sheep:
         guest, content = await begin(sheep, served)
         disk = next(plane for plane in sheep if plane.placer.placement(OID).here is at_primary).store
@@ -327,7 +327,7 @@ async def test_durable_everywhere(make_store, served, at_primary):
 
 @pytest.mark.parametrize("at_primary", [True, False])
 async def test_failed_flush(make_store, served, at_primary):
-    """A write whose flush failed at one holder is made again before it is answered."""
+    """A write whose flush failed on one replica node is repeated before it is answered."""
     async with planes(3, lambda number: Disk(make_store(number)), sheepdog_transport, durable=True) as sheep:
         guest, _ = await begin(sheep, served)
         disk = next(plane for plane in sheep if plane.placer.placement(OID).here is at_primary).store
@@ -338,7 +338,7 @@ async def test_failed_flush(make_store, served, at_primary):
 
 
 async def test_head_start(make_store):
-    """Idle holders get the first writes of a pass before it ends, and the others behind them."""
+    """Idle replica nodes get the first writes of a pass before it ends, and the other writes after those."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         know(sheep, copies=3)
         await sheep[0].objects.create(OID, 0, b"")
@@ -373,7 +373,7 @@ async def lone_writer(sheep):
 
 
 async def test_lone_write_leaves_first(make_store, monkeypatch):
-    """The holders work on it while it is made here. Writes that come in batches are made here first."""
+    """The other nodes work on it while the primary does. Writes that come in batches are made locally first."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         guest = await lone_writer(sheep)
         plane, sent, results = guest.plane, [], []
@@ -392,7 +392,7 @@ async def test_lone_write_leaves_first(make_store, monkeypatch):
 
 
 async def test_lone_write_that_is_refused_here(make_store, monkeypatch):
-    """The holders, which have made it, are brought in step again; the next one does not reach them."""
+    """The other nodes, which have made it, are resynced. The next such write does not reach them."""
 
     def full(key, data, *, offset_bytes):
         raise StoreFull("no space")

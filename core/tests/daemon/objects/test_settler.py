@@ -1,4 +1,4 @@
-"""How often objects that differ between their holders are brought in step."""
+"""How often possibly divergent objects are resynced."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ OID = 5
 
 
 def test_what_fails_is_tried_less_and_less_often():
-    """Each try reads the whole object. After a change of members, and once it was settled, it is tried at once."""
+    """Each try reads the whole object. After a membership change or a successful resync, it is tried at once."""
     tries, observers = [], []
     results = [Result.NETWORK_ERROR]
     state = SimpleNamespace(ring=SimpleNamespace(nodes=()), status=ClusterStatus.OK, observe=observers.append)

@@ -1,4 +1,4 @@
-"""A gateway orders the strips that it writes, and nobody builds on what it leaves half-way."""
+"""A gateway with the lease orders an object's shards, and no sheep builds on its interrupted changes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PRIMARY, HOLDER, PARITY, STRANGER = range(4)
 
 @pytest.fixture(autouse=True)
 def _nobody_settles(monkeypatch):
-    """Holders that ask for it would soon mend what these tests look for."""
+    """Turns off the requests for resyncs, which would soon repair what these tests look for."""
     monkeypatch.setattr(Settler, "tick", lambda settler, now: None)
 
 
@@ -54,7 +54,7 @@ class Scene:
         return [plane.gateway.striped.undo.memory.records.get(self.oid) for plane in self.made.sheep[:3]]
 
     async def tear(self, monkeypatch):
-        """A write of the gateway reaches one strip only, and is not tried again."""
+        """Makes a write of the gateway reach only one shard, without a retry."""
         request, reached = PeerLink.request, self.made.sheep[HOLDER].node.id
 
         def lose(link, message, epoch, done, **options):
@@ -70,14 +70,14 @@ class Scene:
         assert not self.is_whole()
 
     def is_whole(self):
-        """Every strip is what the acknowledged writes make it."""
+        """Whether every shard has exactly the acknowledged writes."""
         strips = sheepdog_redundancy().scheme(TWO_ONE, 3).split(self.content, offset_bytes=0)
         return all(self.made.content(strip.index, self.oid, strip.index) == bytes(strip.data) for strip in strips)
 
 
 @asynccontextmanager
 async def lent(gateway=STRANGER):
-    """The gateway has the order, and has not used it yet."""
+    """The gateway has the write lease, and has not used it yet."""
     async with striped_world(4, TWO_ONE) as made:
         for plane in made.sheep:
             plane.state.vdis.put(VdiState(VID, block_size_shift=22, copies=3, copy_policy=TWO_ONE))
@@ -92,7 +92,7 @@ async def lent(gateway=STRANGER):
 
 @pytest.mark.parametrize("gateway", [HOLDER, STRANGER])
 async def test_one_hop(gateway):
-    """Writes of all sizes go straight to the holders."""
+    """Writes of all sizes go straight to the nodes of the shards."""
     async with lent(gateway) as scene:
         before = forwarded(scene.made.sheep)
         for offset, length in ((0, OBJECT), (5000, 1), (BLOCK, BLOCK), (777, 300_000)):
@@ -110,7 +110,7 @@ async def test_records_of_one_sheep():
 
 
 async def test_journals_are_told():
-    """Holders hear of a hand-over though they remember no change: a crash would bring back what their journals have."""
+    """Nodes without a record in memory are told of a hand-over too, as a crash would revive their journals' records."""
     async with lent() as scene:
         counts = scene.made.sheep[PARITY].stats.peer.by_opcode
         before = counts[STRIP_DECIDE]
@@ -121,7 +121,7 @@ async def test_journals_are_told():
 
 @pytest.mark.parametrize("then", ["the lessee writes", "the primary writes", "the lessee dies"])
 async def test_left_half_way(then, monkeypatch):
-    """Before the next write the change is taken back, though the primary has seen nothing of it."""
+    """The change is rolled back before the next write, though the primary has seen nothing of it."""
     async with lent() as scene:
         await scene.write(scene.gateway, 0, 512)
         await scene.tear(monkeypatch)
@@ -135,7 +135,7 @@ async def test_left_half_way(then, monkeypatch):
 
 
 async def test_nothing_is_computed_of_a_mixture(monkeypatch):
-    """The lessee dies in the middle of a write, and a strip is lost."""
+    """The lessee dies in the middle of a write, and a shard is lost."""
     async with lent() as scene:
         await scene.tear(monkeypatch)
         await scene.made.change(PRIMARY, HOLDER, PARITY)
@@ -147,7 +147,7 @@ async def test_nothing_is_computed_of_a_mixture(monkeypatch):
 
 @pytest.mark.parametrize("then", ["written", "decided"])
 async def test_a_change_that_waited_for_its_disk(then, monkeypatch):
-    """A holder that has said that it lacks a change does not make it later, when its old bytes are read at last."""
+    """A node that has reported that it lacks a change does not make it later, when its old bytes have been read."""
     async with lent() as scene:
         holder, reads, results = scene.made.sheep[HOLDER], [], []
         with monkeypatch.context() as patch:

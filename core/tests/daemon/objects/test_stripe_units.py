@@ -238,7 +238,7 @@ async def test_partial_write_that_dies_half_way(policy, reached, unit):
 
 
 async def test_without_records_the_neighbour_is_lost(monkeypatch):
-    """What the test above would see if nothing were rolled back: garbage in a block that nobody wrote."""
+    """Without a rollback, the test above would see garbage in a block that no client wrote."""
     monkeypatch.setattr(StripUndo, "resolve", lambda self, oid, need, done: done(0))
     async with one_object(TWO_ONE, spare=1) as (made, oid, before):
         await interrupt(made, oid, before, TWO_ONE, 1, (1,))

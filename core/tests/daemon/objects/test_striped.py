@@ -52,13 +52,13 @@ def striped_world(count, policy=FOUR_TWO, make_store=make_store):
 
 
 def holders(made, oid, copies=6):
-    """Numbers of the sheep that hold the strips, in order of the strips."""
+    """The numbers of the sheep that store the shards, in the order of the shards."""
     by_id = {plane.node.id: number for number, plane in enumerate(made.sheep)}
     return [by_id[node.id] for node in made.rings[made.epoch].holders(oid, copies)]
 
 
 def lose_changes(plane, targets, *, opcode=Op.WRITE_PEER):
-    """From now on what ``plane`` sends to these nodes to change strips never arrives, and is never answered."""
+    """From now on, the changes of shards that ``plane`` sends to these nodes never arrive, and get no response."""
     for node in targets:
         link = plane.peers.link(node)
 
@@ -93,7 +93,7 @@ async def readable(plane, oid, offset, length):
 
 @pytest.mark.parametrize("policy", [TWO_ONE, FOUR_TWO])
 async def test_partial_writes(policy):
-    """Writes inside a strip, across strips and across stripes read back right, also with strips missing."""
+    """Writes inside a shard, across shards and across stripes read back right, also with shards missing."""
     copies = (policy >> 4) * 2 + (policy & 15)
     async with striped_world(copies, policy) as made:
         oid = made.object_on(0, copies=copies)
@@ -106,7 +106,7 @@ async def test_partial_writes(policy):
             data = rng.randbytes(length)
             await made.sheep[number % copies].objects.write(oid, offset, data)
             content[offset : offset + length] = data
-            if number == 30:  # from here on degraded: the last data strip is gone
+            if number == 30:  # from here on degraded: the last data shard is gone
                 index = (policy >> 4) * 2 - 1
                 made.sheep[holders(made, oid, copies)[index]].store.remove(ShardKey(oid, index))
 
@@ -115,7 +115,7 @@ async def test_partial_writes(policy):
 
 
 async def test_strips_of_attributes():
-    """The strip of an attribute has the size of a data object's strip, at every holder, as the original makes it."""
+    """On every node, an attribute's shard has the size of a data object's shard, as in the original."""
     async with striped_world(6) as made:
         oid = attribute_oid(VID, 5)
         content = random_bytes(1, 66320)
@@ -146,7 +146,7 @@ async def test_computed_reads_beside_writes():
 
         async def look(plane):
             for _ in range(60):
-                content = bytes(await plane.objects.read(oid, 256, 128))  # exactly the strip that is missing
+                content = bytes(await plane.objects.read(oid, 256, 128))  # exactly the shard that is missing
                 assert len(set(content)) == 1, content[:16]
                 seen.add(content[0])
 
@@ -193,7 +193,7 @@ def read_whole(plane, oid, done):
 
 
 async def interrupted(made, oid, reached, survivors, offset=300, length=1200, size=PART):
-    """A write of bytes 300 to 1500 reaches only the strips of ``reached``; then the primary is gone.
+    """A write of bytes 300 to 1500 reaches only the shards of ``reached``; then the primary is gone.
 
     :returns: the content before, and as it would be after the write.
     """
@@ -201,7 +201,7 @@ async def interrupted(made, oid, reached, survivors, offset=300, length=1200, si
     primary = made.sheep[order[0]]
     before = random_bytes(5, size)
     await primary.objects.create(oid, 0, before)
-    await primary.objects.write(oid, 0, before[:4096])  # every holder has a record of a complete change
+    await primary.objects.write(oid, 0, before[:4096])  # every node has a record of a complete change
     data = random_bytes(6, length)
     lose_changes(primary, [made.sheep[order[index]].node.id for index in range(1, 6) if index not in reached])
     primary.gateway.submit_write(oid, offset, data, lambda *_: None)
@@ -222,7 +222,7 @@ CASES = [
 
 @pytest.mark.parametrize(("reached", "spare"), CASES)
 async def test_write_that_dies_half_way(reached, spare):
-    """The primary dies when only some holders have a change: the object is the old or the new one, nothing between."""
+    """The primary dies when only some nodes have a change: the object is the old or the new one, never a mixture."""
     async with striped_world(6 + spare) as made:
         oid = made.object_on(0, copies=6)
         before, after = await interrupted(
@@ -241,7 +241,7 @@ async def test_write_that_dies_half_way(reached, spare):
 
 @pytest.mark.parametrize(("reached", "stays"), [((1, 2), False), ((1, 2, 3), False), ((1, 2, 3, 4, 5), True)])
 async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
-    """The same for a change of whole strips, which are written beside the old ones and not over them."""
+    """The same for a change of whole shards, which are written beside the old ones and not over them."""
 
     done = []
     logs = []
@@ -277,7 +277,7 @@ async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
 
 
 async def test_write_that_reached_all_stays():
-    """The primary dies when every other holder has the change, which may have been acknowledged: it stays."""
+    """The primary dies when every other node has the change, which may have been acknowledged: it stays."""
     async with striped_world(6) as made:
         oid = made.object_on(0, copies=6)
         _, after = await interrupted(made, oid, (1, 2, 3, 4, 5), lambda order: order[1:])
@@ -286,7 +286,7 @@ async def test_write_that_reached_all_stays():
 
 
 async def test_acknowledged_writes_stay():
-    """Nothing that was acknowledged is taken back, whoever dies after it."""
+    """No acknowledged write is rolled back, whichever node dies after it."""
     async with striped_world(7) as made:
         contents = {}
         for index in range(12):
@@ -307,7 +307,7 @@ async def test_acknowledged_writes_stay():
 
 
 async def test_without_records_there_is_the_hole(monkeypatch):
-    """What the records are for: without them a change that died half-way spoils bytes that nobody wrote."""
+    """Without undo records, an interrupted change corrupts bytes that no client wrote."""
 
     def resolve(self, oid, need, done):
         done(0)
@@ -323,7 +323,7 @@ async def test_without_records_there_is_the_hole(monkeypatch):
 
 
 async def test_fewer_zones():
-    """Fewer zones than strips, but enough to read: every strip that has a zone is written. Below: an error."""
+    """With fewer zones than shards but enough to read, each shard that has a zone is written. Fewer are an error."""
     async with striped_world(5) as made:
         oid = made.object_on(0, copies=6)
         content = random_bytes(3, 20_000)
@@ -356,7 +356,7 @@ async def test_random_deaths():
             sector = number % sectors
             value = number % 250 + 1
             submitted[sector].add(value)
-            # Through the primary itself: with it the request is gone, so nobody repeats it.
+            # Through the primary itself, so that the request dies with it and is not repeated.
             primary.gateway.submit_write(
                 oid,
                 sector * 512,
@@ -411,14 +411,14 @@ async def test_write_to_a_corrupt_strip(tmp_path):
 
 
 async def test_restarted_holder_is_no_witness():
-    """A holder whose process began after a change knows nothing of it: that it has no record undoes nothing."""
+    """A node whose process started after a change has no record of it, which must not cause a rollback."""
     async with striped_world(6) as made:
         oid = made.object_on(0, copies=6)
         order = holders(made, oid)
         content = random_bytes(8, 8192)
         await made.sheep[order[0]].objects.create(oid, 0, bytes(8192))
         await made.sheep[order[0]].objects.write(oid, 0, content)
-        # The primary is killed and is back before anybody has settled anything.
+        # The primary is killed, and is back before any resync.
         undo = made.sheep[order[0]].gateway.striped.undo
         undo.memory = StripMemory()
         undo._base ^= 1 << 40
@@ -436,7 +436,7 @@ async def test_restarted_holder_is_no_witness():
 
 
 def count_requests(plane, counted):
-    """``counted`` has the number of requests that ``plane`` sends, by opcode; under "of" (opcode, strip, length)."""
+    """Counts the requests of ``plane`` in ``counted``, by opcode. The key "of" has (opcode, shard, length)."""
     for other in list(plane.state.ring.nodes):
         if other.id == plane.node.id:
             continue
@@ -463,7 +463,7 @@ async def all_of(submit, count):
 
 
 async def test_writes_in_rounds():
-    """Writes that wait together cost each holder one request, whatever stripes they touch, and keep their order."""
+    """Writes that wait together cost each node one request, whatever stripes they touch, and keep their order."""
     async with striped_world(6) as made:
         oid = made.object_on(0, copies=6)
         primary = made.sheep[0]
@@ -516,7 +516,7 @@ async def test_write_larger_than_a_round(monkeypatch):
 
 
 async def test_round_that_dies_half_way():
-    """A round of several writes is taken back, or stays, as one change."""
+    """A round of several writes is rolled back, or stays, as one change."""
     async with striped_world(7) as made:
         oid = made.object_on(0, copies=6)
         order = holders(made, oid)
@@ -542,7 +542,7 @@ async def test_round_that_dies_half_way():
 
 
 async def test_reads_touch_what_they_need():
-    """A read inside one strip asks its holder alone, for these bytes alone; a read of a stripe asks the data strips."""
+    """A read inside one shard asks only its node, for only these bytes. A read of a stripe asks the data shards."""
     async with striped_world(6) as made:
         oid = made.object_on(0, copies=6)
         content = random_bytes(4, PART)
@@ -579,7 +579,7 @@ def test_hostile_pieces(body):
     assert [(offset, bytes(data)) for offset, data in striped.unpack_pieces(good)] == [(5, b"abc"), (100, b"d")]
 
 
-# ---- many strips: what real processes would take too long for
+# ---- many shards, for which real processes would take too long
 
 
 @pytest.mark.parametrize(
@@ -588,7 +588,7 @@ def test_hostile_pieces(body):
     ids=["16:7", "16:15", "8:3"],
 )
 async def test_wide(policy):
-    """Wide codes, one node for each strip and one more. P holders die one by one; all stays readable."""
+    """Wide codes, with one node for each shard and one more. P nodes die one by one, and all stays readable."""
     data, parity = (policy >> 4) * 2, policy & 15
     nodes = data + parity + 1
     async with striped_world(nodes, policy) as made:
@@ -618,7 +618,7 @@ async def test_wide(policy):
 
 @pytest.mark.slow
 async def test_losing_and_returning():
-    """8:4 on 14 nodes. Nodes die with recovery between, return, and their old strips do not win."""
+    """8:4 on 14 nodes. Nodes die with recovery between, return, and their old shards do not win."""
     async with striped_world(14, 0x44) as made:
         contents = {}
         for index in range(6):
@@ -644,7 +644,7 @@ async def test_losing_and_returning():
         await made.change(*everybody)
         await change_and_check(7)
         await made.recovered(30)
-        # Those that were away have strips of the present again: with four others gone they are needed.
+        # The nodes that were away have current shards again, which are needed when four others are gone.
         for number, victim in enumerate((0, 1, 2, 5)):
             await made.change(*(member for member in made.members if member != victim))
             await change_and_check(10 + number)

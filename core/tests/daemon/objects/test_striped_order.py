@@ -61,7 +61,7 @@ async def test_writes_are_not_overtaken():
 
 
 async def test_many_that_are_refused():
-    """Thousands of changes wait in one lane, and each ends as soon as it begins: all are answered, in their order."""
+    """Thousands of changes wait in one queue, and each ends as soon as it begins: all are answered, in order."""
     async with striped_world(3, TWO_ONE) as made:
         primary, oid = made.sheep[0].primary, data_oid(VID, 0)
         release, results = [], []

@@ -37,7 +37,7 @@ def test_counts_what_was_answered():
 
 
 def test_names_outlive_vids():
-    """A volume that goes on under another vid after a snapshot keeps its numbers; a vid may get another name."""
+    """A volume that continues under another vid after a snapshot keeps its counters. A vid may get another name."""
     names = {7: b"disk", 8: b"disk"}
     counted = Counted(lambda vid: names.get(vid, b""))
     counted.ask(7)
@@ -45,7 +45,7 @@ def test_names_outlive_vids():
     counted.loads.look()
     names[7] = b"other"
     counted.ask(7)
-    counted.ask(9)  # nobody knows its name
+    counted.ask(9)  # its name is unknown
 
     _, volumes = counted.loads.look()
 
@@ -66,7 +66,7 @@ def test_ten_thousand_volumes():
 
     counted.now += IDLE_S
     counted.ask(5)
-    counted.ask(9_999)  # no place is free before somebody looks
+    counted.ask(9_999)  # no counters are free before the next ``look``
     _, volumes = counted.loads.look()
     counted.ask(9_999)
     total, volumes = counted.loads.look()

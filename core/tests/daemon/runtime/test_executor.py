@@ -140,7 +140,7 @@ async def test_the_end_waits_for_work():
 
 
 async def test_cancelled_run():
-    """A cancelled run() drops the result; the work still ends and the executor goes on."""
+    """A cancelled run() drops the result; the work still ends and the executor keeps running."""
     gate = threading.Event()
     ended = []
 

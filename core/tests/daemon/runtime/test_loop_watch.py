@@ -96,7 +96,7 @@ async def test_computing_is_named():
 
 @alone_on_uvloop
 async def test_one_long_call_in_c_is_named(monkeypatch):
-    """The watch cannot run during the call, and names its caller all the same."""
+    """The watch cannot run during the call, but still names its caller."""
     # On a busy machine, the watch's own waits for a CPU excuse every call. ``test_a_late_look`` covers that.
     monkeypatch.setattr(loop_watch, "_queued_s", lambda thread: 0.0)
     numbers = os.urandom(1 << 16)
@@ -268,7 +268,7 @@ def test_warnings_do_not_repeat_themselves(caplog):
 
 @alone
 async def test_watching_stops_nobody(monkeypatch):
-    """Threads are started while garbage has finalizers that let others run: the process goes on."""
+    """The process keeps running when threads start while garbage has finalizers that let other threads run."""
     monkeypatch.setattr("sheepdog.daemon.runtime.loop_watch.STEP_S", 0.001)
     current_frames, looks = sys._current_frames, []
 

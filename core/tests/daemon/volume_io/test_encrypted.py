@@ -242,8 +242,10 @@ async def test_damaged_headers(make_cluster):
 
 
 async def test_unreadable_beginning(make_cluster):
-    """A volume whose first bytes cannot be read may be an encrypted one: nobody writes there what a guest means for
-    another place. It can be read, to save the rest."""
+    """A volume whose first bytes are unreadable may be encrypted, so writes could land in the wrong place.
+
+    They are refused. The volume can still be read, to save the rest.
+    """
     cluster, stored = make_cluster()
     cluster.create_vdi("vm", 12 * MiB)
     volumes = plain(stored, cluster)

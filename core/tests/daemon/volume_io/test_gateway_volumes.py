@@ -305,7 +305,7 @@ async def test_failed_map_write_does_not_count(make_cluster):
 
 
 async def test_missing_object_is_an_error_after_some_looks(make_cluster):
-    """An object that the map names and nobody has is an error, not zeros, and does not loop."""
+    """An object that the map names and no node has is an error, not zeros, and does not loop."""
     cluster, volumes = make_cluster()
     vid = cluster.create_vdi("disk", 8 * MiB)
     volume = await volumes.open("disk")
@@ -390,7 +390,7 @@ async def test_lock_is_shared_and_given_back(make_cluster):
 
 
 async def test_lock_of_somebody_else_is_respected(make_cluster):
-    """A volume that somebody else locked opens, as the target of a live migration does; writes wait for the lock."""
+    """A volume that another sheep has locked opens, as for a live migration's target. Writes wait for the lock."""
     cluster, volumes = make_cluster(locks=True)
     vid = cluster.create_vdi("disk", 8 * MiB)
     cluster.locked.add(vid)
@@ -411,7 +411,7 @@ async def test_lock_of_somebody_else_is_respected(make_cluster):
 
 
 async def test_lock_is_taken_as_soon_as_it_is_free(make_cluster):
-    """Who came to a locked volume has the lock before whoever comes later, also if it has not written anything yet."""
+    """A client that opened a locked volume gets the lock before later ones, even if it has not written yet."""
     cluster, volumes = make_cluster(locks=True)
     vid = cluster.create_vdi("disk", 8 * MiB)
     cluster.locked.add(vid)
@@ -464,7 +464,7 @@ async def test_lock_that_never_comes_is_an_error(make_cluster, monkeypatch):
 
 
 async def test_lock_follows_a_snapshot(make_cluster):
-    """After a snapshot the volume goes on under the lock of its new number."""
+    """After a snapshot, the volume continues under the lock of its new vid."""
     cluster, volumes = make_cluster(locks=True)
     cluster.create_vdi("disk", 8 * MiB)
     volume = await volumes.open("disk")
@@ -480,7 +480,7 @@ async def test_lock_follows_a_snapshot(make_cluster):
 
 
 async def test_open_volume_ends_with_its_volume(make_cluster):
-    """Who had a volume open that was deleted and made anew gets errors, and never touches the new one."""
+    """A client whose volume was deleted and created again gets errors, and never touches the new one."""
     cluster, volumes = make_cluster(locks=True)
     cluster.create_vdi("disk", 8 * MiB)
     volume = await volumes.open("disk")
@@ -578,7 +578,7 @@ async def test_abandoned_changes_are_not_made(make_cluster):
 
 
 async def test_formatting_ends_every_volume(make_cluster):
-    """Whoever has a volume open when the cluster is formatted is told that it is gone, also when there is a new one."""
+    """A client with an open volume is told after a format that it is gone, even if there is a new one."""
     cluster, volumes = make_cluster()
     cluster.create_vdi("disk", 4 * MiB)
     volume = await volumes.open("disk")

@@ -60,8 +60,10 @@ async def test_live_migration(make_gateways):
 
 
 async def test_closed_while_an_object_is_made(make_gateways, monkeypatch):
-    """A guest's connection breaks while it writes, and it connects again: nobody else may change the map until what was
-    begun has ended, and all of it counts."""
+    """A guest's connection breaks during a write, and it reconnects.
+
+    No other gateway may change the map until the begun changes have ended, and all of them count.
+    """
     cluster, (here, there) = make_gateways(2)
     cluster.create_vdi("vm", 16 * MiB)
     first, other = await here.open("vm"), await there.open("vm")
@@ -187,7 +189,7 @@ async def test_deleted_for_everybody(make_gateways):
 
 
 async def test_a_gateway_that_was_away(make_gateways):
-    """A gateway that was no member for a while believes nothing that it knew, and goes on with the present volume."""
+    """A gateway that was no member for a while drops its cached state, and continues with the current volume."""
     cluster, (here, there) = make_gateways(2)
     cluster.create_vdi("vm", 16 * MiB)
     volume = await here.open("vm")

@@ -61,7 +61,7 @@ class Objects:
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 async def test_no_stored_entry_is_lost(monkeypatch, seed):
-    """After any write, failed or not, the tree has every stored entry, and a node can go on from there."""
+    """After any write, failed or not, the tree has every stored entry, and a node can continue from there."""
     monkeypatch.setattr(tree_map, "SMALL_LEAF_ENTRIES", 4)
     chance = random.Random(seed)
     io, known = Objects(chance=chance), {}
