@@ -131,7 +131,7 @@ class Host:
 
 
 def hold_port(stack: ExitStack) -> int:
-    """A port that is free on all addresses. Sheep can listen on it, and the system gives it to nobody else."""
+    """A port that is free on all addresses. Sheep can listen on it, and the kernel gives it to no other process."""
     return int(stack.enter_context(reserve_port(host="")).getsockname()[1])
 
 

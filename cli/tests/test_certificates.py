@@ -159,7 +159,7 @@ def test_named(place):
 
 
 def test_own_sheep_is_shown_none(place):
-    """The sheep of this host takes whoever comes: who may not read the file of its certificate needs none."""
+    """The sheep of this host is reached without TLS, so a user who cannot read its certificate does not need it."""
     (place / "sheep.toml").write_text('transport = "tls:cert=./nix.pem"\n')
     with socket.create_server(("127.0.0.1", 0)) as server:
         with reach.opener()(f"127.0.0.1:{server.getsockname()[1]}") as stream:

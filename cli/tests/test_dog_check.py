@@ -21,7 +21,7 @@ NO_OBJ, INVALID_PARMS = 0x02, 0x05
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """Three nodes with a vdi of one object in 2:1 strips; all copies of its inode are equal, and strip 1 is missing."""
+    """Three nodes with a 2:1 volume of one object; all replicas of its inode are equal, and shard 1 is missing."""
     monkeypatch.setattr("sheepdog.client.checker.PAUSE_S", 0.0)
     cluster = Cluster(nodes=NODES)
     add_vdi(cluster, policy=0x11)
@@ -37,7 +37,7 @@ def add_vdi(cluster: Cluster, *, policy: int) -> None:
 
 
 def strips(missing: set[int]) -> Callable[[bytes, bytes], Answer]:
-    """Answers READ_PEER with strips of zeros, which fit together."""
+    """Answers READ_PEER with shards of zeros, which are consistent."""
 
     def read(header: bytes, data: bytes) -> Answer:
         length = int.from_bytes(header[12:16], "little")
@@ -51,7 +51,7 @@ def count(cluster: Cluster, opcode: int) -> int:
 
 
 def test_strip_is_mended_by_the_primary(cluster: Cluster) -> None:
-    """A sheep of ours makes a missing strip itself; dog writes nothing."""
+    """A sheep of ours rebuilds a missing shard itself; dog writes nothing."""
     missing = {1}
     cluster.table[READ_PEER] = strips(missing)
 
@@ -68,8 +68,10 @@ def test_strip_is_mended_by_the_primary(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("mended", [True, False])
 def test_corrupt_strip(cluster: Cluster, mended: bool) -> None:
-    """A strip of which its holder knows that it is wrong is put right by the primary, who compares all; or it is said
-    that it is not. --dry-run only names it."""
+    """The primary compares all shards and repairs one that its node reports as corrupt, or dog reports the failure.
+
+    ``--dry-run`` only names the shard.
+    """
     corrupt = {1}
 
     def read(header: bytes, data: bytes) -> Answer:
@@ -94,7 +96,7 @@ def test_corrupt_strip(cluster: Cluster, mended: bool) -> None:
 
 
 def test_strip_is_written_to_original_sheep(cluster: Cluster) -> None:
-    """A sheep that does not know the request gets the strip from dog, as from the original dog."""
+    """A sheep that does not know the request gets the shard from dog, as from the original dog."""
     cluster.table[WRITE_STRIP] = lambda header, data: (0, b"", b"")
     outcome = cluster.dog("vdi", "check", "a")
 
@@ -104,7 +106,7 @@ def test_strip_is_written_to_original_sheep(cluster: Cluster) -> None:
 
 
 def test_strip_that_cannot_be_mended(cluster: Cluster) -> None:
-    """When the primary could not make the strip either, that is said, and the exit code stays 0."""
+    """If the primary cannot rebuild the shard either, dog reports that, and the exit code stays 0."""
     cluster.table[SETTLE] = lambda header, data: (0x03, b"", b"")
     outcome = cluster.dog("vdi", "check", "a")
 

@@ -295,7 +295,7 @@ def test_node_stat(cluster: Cluster) -> None:
     ],
 )
 def test_node_kill_usage(cluster: Cluster, words: list[str], message: str) -> None:
-    """Wrong ids, without usage block, and nobody is killed."""
+    """Wrong ids are refused without the usage block, and no node is killed."""
     outcome = cluster.dog("node", "kill", *words)
 
     assert (outcome.code, outcome.stderr, outcome.stdout) == (64, message + "\n", b"")
@@ -335,7 +335,7 @@ def test_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_no_progress_bar_in_a_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is written where nobody looks."""
+    """No progress bar is written unless stdout is a terminal."""
     monkeypatch.setattr(sys, "stdout", io.StringIO())
     Progress(10).advance(10)
 

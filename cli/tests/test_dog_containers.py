@@ -54,7 +54,7 @@ def test_disks_are_no_containers() -> None:
 
 
 def test_no_more_is_read_than_asked_for(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a LENGTH, a pipe that stays open behind it keeps nobody waiting."""
+    """With a LENGTH, dog does not wait for a pipe that stays open after it."""
     asked = []
 
     class Pipe(io.BytesIO):

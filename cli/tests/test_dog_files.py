@@ -59,7 +59,7 @@ def test_upgrade_config(tmp_path) -> None:
 
 
 def test_upgrade_epoch_and_location(tmp_path) -> None:
-    """An epoch file in either record size; the first holder of an object."""
+    """An epoch file converts in either record size, and the first replica node of an object is found in it."""
     old, new = tmp_path / "old", tmp_path / "new"
     old.write_bytes(b"".join(node.pack()[24:] for node in NODES[:2]) + bytes(8))
     missing = run_dog(["upgrade", "epoch-convert", str(old), str(new)])

@@ -138,7 +138,7 @@ def test_addresses(typed: str, contacted: str, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_bad_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two ports, no port, and a name that nobody knows."""
+    """Two ports, an invalid port and an unknown host name are refused."""
 
     def unknown(*_: object, **__: object) -> None:
         raise socket.gaierror(-2, "Name or service not known")

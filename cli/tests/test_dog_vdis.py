@@ -484,6 +484,6 @@ def test_restore_of_a_cut_stream(cluster: Cluster) -> None:
     outcome = cluster.dog("vdi", "restore", "a", "-s", "t", stdin=stream)
 
     assert (outcome.code, outcome.stderr) == (2, "failed to read backup data\n")
-    # On top of the snapshot beside the changed working vdi, then the name goes on from that one.
+    # One volume is made on top of the snapshot, and then the name continues from the changed working volume.
     assert made == [b"\x08\0\0\0\x01", b"\x09\0\0\0\0"]
     assert 0x17 in [opcode for opcode, _, _ in cluster.seen]

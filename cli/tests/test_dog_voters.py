@@ -72,7 +72,7 @@ def test_refused(command, answer, code, words) -> None:
     ],
 )
 def test_misuse(words, usage) -> None:
-    """With other than the addresses that are wanted the usage is shown, and nobody is asked."""
+    """With the wrong number of addresses the usage is shown, and no sheep is asked."""
     outcome = Cluster().dog("cluster", *words)
 
     assert outcome.code == 64 and usage in outcome.stdout

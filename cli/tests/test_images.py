@@ -92,7 +92,7 @@ def test_chunks_of_a_stream() -> None:
 
 
 def test_streams_are_written_in_order() -> None:
-    """Whoever comes first; holes are zeros."""
+    """The chunks are written in the order of their offsets, whichever arrives first; holes are zeros."""
     out = io.BytesIO()
     target = StreamTarget(out, 100)
     late = threading.Thread(target=target.write, args=(50, bytearray(b"b" * 10), 20))

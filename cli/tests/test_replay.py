@@ -39,8 +39,8 @@ MORE_REQUESTS = {
     "name; otherwise names are not found up to the newest snapshot",
 }
 
-# Before our dog speaks of damage it looks again, since it may have seen a write on its way. The recording knows only
-# digests of the strips, so what is replayed does not fit together.
+# Our dog reads again before it reports damage, because it may have seen a write in flight. The recording has only
+# digests of the shards, so the replayed ones are inconsistent.
 LOOKS_AGAIN = {"dog-vdi-check-ec-3n": frozenset({0xA4})}
 
 ANSWERS = {

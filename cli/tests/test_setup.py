@@ -36,7 +36,7 @@ def host(tmp_path, monkeypatch):
 
 
 def typed(monkeypatch, *lines: str) -> Questions:
-    """Somebody who answers with these lines, and then leaves."""
+    """A user who answers with these lines, and then closes the input."""
     monkeypatch.setattr(sys, "stdin", io.StringIO("".join(line + "\n" for line in lines)))
     return Questions(True)
 
@@ -112,7 +112,7 @@ def test_secret_is_private(tmp_path) -> None:
     ],
 )
 def test_foreign_configuration(tmp_path, text, words) -> None:
-    """A file that somebody else wrote is not guessed at."""
+    """A configuration file that the setup did not write is refused, not guessed at."""
     path = tmp_path / "sheep.toml"
     path.write_text(text)
 
@@ -124,7 +124,7 @@ def test_foreign_configuration(tmp_path, text, words) -> None:
 
 
 def test_defaults(host) -> None:
-    """Where nobody can be asked an address is enough."""
+    """Without a terminal for questions, an address is enough."""
     settings = choices.choose(Given({"address": HERE}), Questions(False))
 
     assert (settings.address, settings.directory, settings.disks, settings.zone) == (HERE, str(host / "data"), (), None)
@@ -184,7 +184,7 @@ def test_refused(host, values, disks, words) -> None:
 
 
 def test_taken(host) -> None:
-    """A port that another program has, and a directory with somebody's data, are not taken."""
+    """A port that another program uses, and a directory with a former member's data, are refused."""
     (host / "data" / "epoch").mkdir(parents=True)
     (host / "data" / "epoch" / "00000001").touch()
     with socket.create_server((HERE, 0)) as server:
@@ -201,7 +201,7 @@ def test_taken(host) -> None:
 
 
 def test_raft_on_each_host() -> None:
-    """The first host begins the cluster once and never again; whoever joins has only others in its list."""
+    """The first host founds the cluster only once; a joining host has only other hosts in its list."""
     first = driver.beginning("10.0.0.1", 7100, "/etc/secret")
     shared = driver.shared(driver.lasting(first) + ",timeout=3000", "10.0.0.1:7100,10.0.0.2:7100")
 

@@ -38,7 +38,7 @@ def programs(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("user", [False, True])
 def test_systemd(programs, tmp_path, user) -> None:
-    """The unit is written, starts now and after each boot; that of a user also when nobody is logged in."""
+    """The unit is written, and starts now and after each boot; a user's unit also starts without a login."""
     programs(systemctl=0, loginctl=0)
     Systemd("sheepdog", user, str(tmp_path / "units")).start("/srv/sheep.toml")
 

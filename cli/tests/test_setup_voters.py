@@ -43,7 +43,7 @@ def settled(voters: str, living: str) -> tuple[str, int]:
         ("abc", "abcde", "abcde", 2),
         ("abcde", "abcdefg", "abcde", 0),
         ("abc", "bcd", "bcd", 1),  # a is lost
-        ("abc", "ab", "abc", 0),  # nobody is there to take the place of c
+        ("abc", "ab", "abc", 0),  # no other host can replace c
         ("abcde", "bcdefg", "bcdef", 1),
     ],
 )

@@ -185,7 +185,7 @@ def test_log_goes_to_the_file_and_rotates(tmp_path: Path, root_logger: logging.L
 def test_log_rotates_when_it_is_large(
     tmp_path: Path, root_logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A file at the limit is set aside by itself."""
+    """A file that reaches the limit is rotated automatically."""
     monkeypatch.setattr(sheep_log, "ROTATE_BYTES", 10)
     config = LogConfig(format="default", path=str(tmp_path / "sheep.log"))
     sheep_log.start(config, 7000, sheep_log.start_early(config, 7000))

@@ -202,6 +202,6 @@ class StoreBuilder:
             file.truncate(len(data))
 
     def put_stale(self, oid: int, epoch: int, data: bytes, *, strip: int | None = None, disk: int = 0) -> None:
-        """A version set aside at ``epoch``; the area is flat in both layouts."""
+        """Writes a version marked stale at ``epoch``; the stale area is flat in both layouts."""
         name = f"{oid:016x}" + ("" if strip is None else f"_{strip}") + f".{epoch}"
         (self.disks[disk] / ".stale" / name).write_bytes(data)

@@ -143,7 +143,7 @@ def test_our_epochs_with_disks_have_the_same_bytes(tmp_path):
 
 
 def test_objects(tmp_path, tree, make):
-    """Every kind of object, strips and set-aside versions are found under their keys, with all their bytes."""
+    """Every kind of object, erasure-coded shards and stale versions are found by their keys, with all their bytes."""
     builder = stores.StoreBuilder(tmp_path / "n0", tree=tree)
     for key, data in OBJECTS.items():
         builder.put(key.oid, data, strip=strip(key))

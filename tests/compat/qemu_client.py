@@ -301,7 +301,7 @@ class QemuDisk:
             raise QemuError(WRITE, result)
 
     def _reload(self) -> None:
-        """Somebody took a snapshot: the name has another number now; the map stays, so every write copies."""
+        """Follows a snapshot: the name has a new vid now. The map stays, so every write copies its object."""
         vid = self.server.vdi(GET_VDI_INFO, self.name, "")
         if vid != self.inode.vid:
             self.inode.put(0, self.server.object(READ, 1 << 63 | vid << 32, 0, length=HEADER_BYTES))

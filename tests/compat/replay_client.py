@@ -1,4 +1,4 @@
-"""Plays the client's side of recorded sessions to our sheep and tells where the answers differ.
+"""Plays the client's side of recorded sessions to our sheep and reports where the answers differ.
 
 A recording is a list of frames. Requests go out in the recorded order, each on the connection it was sent on, and where
 the recording has an answer the player reads one, so that what happened at the same time then happens at the same time
@@ -6,8 +6,8 @@ now. Both answers are then brought to one form - ports become node numbers, dire
 leaves undefined is cut away - and compared byte by byte.
 
 What cannot be equal is named in ``EXCLUDED``, and nothing else is left out of the comparison. Some requests are
-addressed to the holder of an object. Where an object lives depends on the ports of the nodes, which differ from the
-recorded ones, so those requests go to the node that has the same rank among the holders.
+addressed to a replica node of an object. Where an object lives depends on the ports of the nodes, which differ from the
+recorded ones, so those requests go to the node that has the same rank among the replica nodes.
 """
 
 from __future__ import annotations
@@ -331,7 +331,7 @@ class Player:
     _hashes: dict[tuple[bytes, int], bytes] = field(default_factory=dict)
 
     def play(self, file: str, before: Callable[[Frame, Frame], None] | None = None) -> list[str]:
-        """The differences, one line each; none is what everybody hopes for.
+        """The differences, one line each; empty if the answers match.
 
         :param before: called with each request and its recorded answer, just before the request is sent.
         """
@@ -377,7 +377,7 @@ class Player:
         return frame.header[:12] + len(body).to_bytes(4, "little") + frame.header[16:], body
 
     def _port(self, frame: Frame) -> int:
-        """Where the request goes: the node of the same number, or of the same rank among an object's holders."""
+        """The port for the request: that of the node with the same number, or the same rank among the replica nodes."""
         index = self.recorded.index(frame.port)
         if frame.opcode in (Op.GET_HASH, Op.EXIST, Op.READ_PEER):
             return self._holder(frame.oid, frame.port)
@@ -389,7 +389,7 @@ class Player:
         return Ring(nodes).holders(oid, len(nodes))[ranks.index(recorded_port)].id.port
 
     def _play_oids_exist(self, request: Frame, answer: Frame) -> list[str]:
-        """One question about many objects: each goes to the holder of the same rank, the answers are joined."""
+        """Sends each object of the request to its replica node of the same rank, and joins the answers."""
         assert request.data is not None
         assert answer.data is not None
         missing = b""

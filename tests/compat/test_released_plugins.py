@@ -52,7 +52,7 @@ def test_released_plugins_fit(kind):
 
 
 def test_nobody_touched_them():
-    """A released plugin that does not work any more is mended in core, not here."""
+    """The released plugins are unchanged. If one stops working, the fix belongs in core."""
     sums = dict(reversed(line.split()) for line in (RELEASED / "SHA256SUMS").read_text().splitlines())
 
     assert {path.name for path in RELEASED.glob("*.py")} == set(sums)

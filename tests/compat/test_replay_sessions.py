@@ -34,7 +34,7 @@ OPTIONS: Mapping[str, tuple[str, ...]] = {"1n": LEVEL, "3n": LEVEL, "3v": (*LEVE
 
 
 def _lock(cluster: SheepCluster, name: bytes) -> None:
-    """A client that nobody recorded holds the lock."""
+    """Takes the lock, as a client did that is not in the recording."""
     with cluster.connect(0) as connection:
         assert connection.request(Op.LOCK_VDI, body=pack_names(name)).result == Result.SUCCESS
 
@@ -124,7 +124,7 @@ def _disk_changed(cluster: SheepCluster) -> bool:
 
 
 class Replay:
-    """The sessions of one recorded cluster, played as far as somebody asked."""
+    """The sessions of one recorded cluster, played as far as the tests have asked for."""
 
     def __init__(self, name: str, base: Path) -> None:
         self.cluster = SheepCluster(NODES[name], driver="local", options=OPTIONS[name], base=base)

@@ -179,7 +179,7 @@ def test_objects(archive):
 
 
 def test_archives_cover_the_cases():
-    """Among the archives are both layouts, strips, set-aside versions and a sheep with several disks."""
+    """The archives include both layouts, erasure-coded shards, stale versions and a sheep with several disks."""
     vectors_path()
     facts = [store_facts(name) for name in store_names()]
     sheep = [Sheep(fact, one["paths"], Path("/")) for fact in facts for one in fact["sheep"]]

@@ -48,7 +48,7 @@ def test_witness(hosts: Hosts) -> None:
 
 @pytest.mark.parametrize("hosts", [5], indirect=True)
 def test_restore_quorum(hosts: Hosts) -> None:
-    """Three of five voters are lost. The other two go on, also after a restart, and a lost one can return."""
+    """Three of five voters are lost. The other two continue, also after a restart, and a lost one can return."""
     hosts.set_up("3")
     hosts.must(0, "dog", "vdi", "create", "-c", "5", "--label", "kept=yes", "vm", "8M")
     with guests(hosts, {0: "vm"}):

@@ -38,10 +38,12 @@ def _disk(scene: Scene) -> tuple[LoopDisk, LoopDisk, int]:
 
 
 def disk_full(scene: Scene) -> None:
-    """A full disk refuses new objects with a clear message; objects that exist are written on. When another node dies
-    meanwhile, writes to what finds no room are refused and not left waiting, and it is copied as soon as there is
-    space. Nothing stays of the volume that filled it, once that is deleted: neither objects whose creation was
-    refused by some holder, nor those that could not be released at that moment."""
+    """A full disk refuses new objects with a clear message; existing objects can still be written.
+
+    When another node dies meanwhile, writes to objects that find no room are refused and not left waiting, and those
+    objects are copied as soon as there is space. Deleting the volume that filled the disk leaves nothing: neither
+    objects whose creation a replica node refused, nor those that could not be released at that moment.
+    """
     cluster = scene.cluster
     cluster.dog("vdi", "create", "filler", "128M")
     refused = cluster.dog(
@@ -71,7 +73,7 @@ def disk_full(scene: Scene) -> None:
 
 
 def only_disk_fails(scene: Scene) -> None:
-    """The only disk of a node answers with I/O errors: the node leaves in order, nobody's write fails."""
+    """The only disk of a node answers with I/O errors: the node leaves cleanly, and no write fails."""
     disk, _, victim = _disk(scene)
     epoch = scene.cluster.epoch(0)
     disk.fail()
@@ -97,7 +99,7 @@ def only_disk_turns_read_only(scene: Scene) -> None:
 def _in_demand(scene: Scene, second: LoopDisk, victim: int) -> str:
     """A directory on the second disk that would get at least half of the guests' objects that the node has.
 
-    What a disk gets follows from its path. One with nothing that anybody uses may fail and is not missed.
+    A disk's share depends on its path. A disk without objects in use could fail unnoticed.
     """
     cluster = scene.cluster
     vids = {vid_of_name(cluster, name) for name in scene.load.names()}
@@ -142,7 +144,7 @@ def one_of_two_disks_fails(scene: Scene) -> None:
 DISK_FAILED = (
     r"disk .* failed",
     r"cannot write .*recovery",
-    r"journal: .*; continuing without a journal",  # of strips
+    r"journal: .*; continuing without a journal",  # of erasure-coded shards
     r"the journal file .* cannot be removed",
 )
 DISKS = (

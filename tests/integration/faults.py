@@ -1,7 +1,7 @@
-"""The table of faults: what can happen to sheep while guests write, each as a story from the first blow to the healing.
+"""The table of faults that can hit sheep while guests write, each as a story from the fault to the recovery.
 
-A story gets a ``Scene``: the cluster, the guests at work, and what it needs to know of the surroundings. It leaves all
-sheep running. Whoever tells it checks afterwards that nothing acknowledged is lost, and the invariants.
+A story gets a ``Scene``: the cluster, the working guests, and what it needs to know of the environment. It leaves all
+sheep running. The caller then checks that no acknowledged write is lost, and the invariants.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class Scene:
     chance: random.Random = field(default_factory=lambda: random.Random(1))
 
     def busy(self, writes: int = 5) -> None:
-        """Everybody gets on with the work."""
+        """Waits until the guests have made that many more writes."""
         self.load.progress(writes)
 
     def come_back(self, *indexes: int) -> None:
-        """These sheep run again and everybody agrees on the members."""
+        """Restarts these sheep, and waits until all agree on the members."""
         for index in indexes:
             self.cluster.restart(index, wait=False)
         self.cluster.wait_members(timeout_s=120)  # on a busy machine, a first attempt to join can time out
@@ -75,7 +75,7 @@ class Fault:
     tell: Callable[[Scene], None]
     explained: tuple[str, ...] = ()
     refusals: tuple[Result, ...] = ()
-    refusals_of_strips: tuple[Result, ...] = ()  # where more nodes are away for a moment than strips to spare
+    refusals_of_strips: tuple[Result, ...] = ()  # where more nodes are briefly away than there are parity shards
 
     @property
     def name(self) -> str:
@@ -91,7 +91,7 @@ def killed_in_turn(scene: Scene) -> None:
 
 
 def as_many_as_may_die(scene: Scene) -> None:
-    """As many nodes as there are copies to spare are killed at the same moment; the others go on."""
+    """As many nodes as there are copies to spare are killed at the same moment; the others continue."""
     victims = scene.chance.sample(range(len(scene.cluster.sheep)), max(1, scene.copies - 1))
     scene.kill_together(victims)
     scene.busy()
@@ -99,7 +99,7 @@ def as_many_as_may_die(scene: Scene) -> None:
 
 
 def all_killed(scene: Scene) -> None:
-    """All nodes are killed in the middle of writes, and nobody is left to send those again."""
+    """All nodes are killed in the middle of writes, and no guest sends those again."""
     everybody = [sheep.index for sheep in scene.cluster.sheep]
     scene.kill_together(everybody)
     scene.load.abandon()
@@ -107,10 +107,10 @@ def all_killed(scene: Scene) -> None:
 
 
 def stopped_for_a_moment(scene: Scene) -> None:
-    """A node stands still for less than its session: nobody is counted out."""
+    """A node is frozen for less than its session timeout, and stays a member."""
     epoch = scene.cluster.epoch(0)
     scene.cluster.pause(1)
-    with contextlib.suppress(AssertionError):  # whoever needs the node waits for it
+    with contextlib.suppress(AssertionError):  # requests that need the node wait for it
         scene.load.progress(5, timeout_s=SESSION_S / 4)
     scene.cluster.resume(1)
     scene.busy()
@@ -118,8 +118,10 @@ def stopped_for_a_moment(scene: Scene) -> None:
 
 
 def stopped_beyond_its_session(scene: Scene) -> None:
-    """A node stands still until it is counted out. Awake again it tells nobody what it knew, and what a client had
-    sent to it before that client went elsewhere does not happen any more."""
+    """A node is frozen until its session expires.
+
+    When it resumes, it serves no outdated data, and does not apply the requests of a client that has moved elsewhere.
+    """
     cluster = scene.cluster
     victim = 1
     cluster.dog("vdi", "create", "sleeper", "4M", node=0)
@@ -202,11 +204,13 @@ def nodes_change_during_recovery(scene: Scene) -> None:
 
 
 def bytes_flipped(scene: Scene) -> None:
-    """A byte changes on the disk in one copy of each object, in other copies for other objects, while guests read and
-    write them. Where there are copies enough a node dies besides, so that others are made anew. Nobody reads a wrong
-    byte, none gets into another copy, and what nobody touched the scrub mends.
+    """A byte flips on disk in one replica of each object, on varying nodes, while guests read and write.
 
-    A scrub comes first: of what changed just before a node was killed nobody may have checksums until then."""
+    With enough replicas a node also dies, so that others are rebuilt. No guest reads a wrong byte, none spreads to
+    another replica, and the scrub repairs what no guest has touched.
+
+    A scrub comes first, because data that changed just before a node was killed may have no checksums until then.
+    """
     cluster = scene.cluster
     cluster.wait_recovered()
     _scrub(scene)
@@ -217,7 +221,7 @@ def bytes_flipped(scene: Scene) -> None:
                 copies.setdefault(key, []).append(shard)
     hit: dict[int, int] = {}
     for (oid, _), found in sorted(copies.items()):
-        if oid not in hit:  # of strips one only
+        if oid not in hit:  # only one shard of an erasure-coded object
             hit[oid] = _flip(scene.chance.choice(found), scene.chance)
     assert sum(hit.values()) > 3, "there is something to be damaged"
     scene.busy()
@@ -240,7 +244,7 @@ def _flip(shard: Shard, chance: random.Random) -> int:
 
 
 def _scrub(scene: Scene) -> None:
-    """All nodes have looked at everything, while everybody works."""
+    """Runs a complete scrub on all nodes while the guests work."""
     cluster = scene.cluster
 
     def every() -> list[dict[str, int]]:
@@ -267,7 +271,7 @@ def cut_off(scene: Scene) -> None:
     cluster.network.split(rest, lost)
     wait_until(lambda: _sees(cluster, 0) == {cluster.sheep[index].port for index in rest}, "the lost to be counted out")
     for index in lost:
-        cluster.sheep[index].paused = True  # for the guests: nobody should go there
+        cluster.sheep[index].paused = True  # so that no guest connects to it
     scene.busy()
     for index in lost:
         _serves_nothing(cluster, index)
@@ -280,11 +284,11 @@ def cut_off(scene: Scene) -> None:
 
 
 def everybody_alone(scene: Scene) -> None:
-    """The switch dies: nobody reaches anybody, and nobody may serve. When it is back all go on."""
+    """The switch dies: every node is isolated, and none may serve. When it is back, all continue."""
     cluster = scene.cluster
     assert cluster.network is not None and not cluster.driver.startswith("local")
     cluster.network.split()
-    time.sleep(session_s(cluster.driver))  # from then on nobody may believe in its session any more
+    time.sleep(session_s(cluster.driver))  # by then every session must count as lost
     for sheep in cluster.sheep:
         _serves_nothing(cluster, sheep.index)
     cluster.network.heal()
@@ -308,7 +312,7 @@ def _serves_nothing(cluster: SheepCluster, index: int) -> None:
 
 
 def one_after_the_other_cut_off(scene: Scene) -> None:
-    """Each node loses its wire for a moment, the next one as soon as it has it again. The local driver tells nobody."""
+    """Each node in turn loses its network for a moment. The local driver does not notice that."""
     cluster = scene.cluster
     assert cluster.network is not None
     for sheep in cluster.sheep:

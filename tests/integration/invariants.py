@@ -20,9 +20,9 @@ _SEVERE = re.compile(r" (?:ERROR|CRIT|ALERT|EMERG) \[.*")
 
 
 def identical(cluster: SheepCluster) -> None:
-    """All copies of each object, of whatever kind, are the same to the byte. Nobody is asked, so nothing is mended.
+    """All replicas of each object, of any kind, are identical. It reads the disks, so it triggers no repair.
 
-    Of strips only those of one index are copies of each other.
+    Erasure-coded shards are compared only with those of the same index.
     """
     versions: dict[tuple[int, int], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for sheep in cluster.live:
@@ -82,7 +82,7 @@ def _epochs(cluster: SheepCluster) -> dict[int, int]:
 
 
 def strips_complete(cluster: SheepCluster) -> None:
-    """No strip of an erasure-coded object is missing: each index that some object has exists once."""
+    """No shard of an erasure-coded object is missing: each index that some object has exists once."""
     found: dict[int, list[int]] = defaultdict(list)
     for sheep in cluster.live:
         for oid, index in shards(cluster, sheep.index):
@@ -93,8 +93,7 @@ def strips_complete(cluster: SheepCluster) -> None:
 
 
 def everything(cluster: SheepCluster, *, timeout_s: float = 60.0) -> None:
-    """Placement is right, nothing is stale, the check is clean, and all copies are identical before anybody looks at
-    them."""
+    """Placement is right, nothing is stale, the check is clean, and all replicas were identical before the check."""
     cluster.wait_recovered(timeout_s=timeout_s)
     identical(cluster)
     in_place(cluster, default_copies(cluster))

@@ -82,18 +82,18 @@ class LoopDisk:
         _run("mount", "-o", "remount,abort", str(self.place))
 
     def freeze(self) -> None:
-        """Whoever writes to the file system waits until ``thaw``."""
+        """Blocks all writes to the file system until ``thaw``."""
         _run("fsfreeze", "-f", str(self.place))
 
     def thaw(self) -> None:
-        """Writes go on. Harmless when they did already."""
+        """Lets writes continue. Harmless if the file system is not frozen."""
         with contextlib.suppress(OSError):
             _run("fsfreeze", "-u", str(self.place))
 
     def mend(self) -> None:
-        """The file system is mounted anew, with what was on the disk. Nobody may use it meanwhile."""
+        """Mounts the file system again, with what was on the disk. No process may use it meanwhile."""
         deadline = time.monotonic() + 10
-        while True:  # as long as somebody has it, mounting it again gives the broken one
+        while True:  # while a process uses it, mounting it again gives the broken one
             try:
                 _run("umount", str(self.place))
                 break
@@ -155,7 +155,7 @@ class ThinDisk(LoopDisk):
 
     def __enter__(self) -> ThinDisk:
         super().__enter__()
-        # Only what is free has no space behind it: the file system itself goes on when it is starved.
+        # Only the free blocks lose their backing, so the file system itself keeps working when it is starved.
         _run("fstrim", str(self.place))
         return self
 

@@ -67,7 +67,7 @@ class Shard:
 
     @property
     def version(self) -> object:
-        """Where its first byte is. That changes when the node stores the shard anew, and not when it writes to it."""
+        """Where its first byte is. That changes when the node recreates the shard, and not when it writes to it."""
         return self._place.place(0) if isinstance(self._place, PackedShard) else self.path.stat().st_ino
 
     def read_bytes(self, length: int | None = None) -> bytes:

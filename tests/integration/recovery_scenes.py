@@ -67,8 +67,9 @@ def all_agree(cluster: SheepCluster) -> None:
 
 
 def in_place(cluster: SheepCluster, copies: int) -> None:
-    """Every object has exactly min(copies, zones) copies, where the ring wants them, or its strips in the order of the
-    ring, and nothing set aside is left.
+    """Every object has exactly min(copies, zones) replicas, or its shards in order, where the ring wants them.
+
+    No stale version is left.
 
     :param copies: of objects that have no inode.
     """
@@ -80,7 +81,7 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
 
     def wrong() -> list[str]:
         ring = Ring(nodes(cluster, live[0]))  # a reweight begins its epochs after the command has ended
-        have: dict[int, list[tuple[int, int]]] = {}  # oid -> (strip or -1, sheep)
+        have: dict[int, list[tuple[int, int]]] = {}  # oid -> (shard index or -1, sheep)
         inodes: dict[int, InodeHeader] = {}
         placing = Placing()
         for index in live:

@@ -32,8 +32,10 @@ LIGHT = {"setup": "classic", "thin": THIN}
 
 
 def most_may_die(start: Callable[..., SheepCluster]) -> Callable[..., SheepCluster]:
-    """``start`` for scenarios in which a minority of the sheep must go on serving. Raft forbids that, so these run on
-    the local driver instead of Raft."""
+    """``start`` for scenarios in which a minority of the sheep must keep serving.
+
+    Raft forbids that, so these use the local driver instead.
+    """
 
     def started(*arguments: Any, **options: Any) -> SheepCluster:  # Any: handed on to SheepCluster
         if DRIVER == "raft":
@@ -93,7 +95,7 @@ class _FixedVolume(Volume):
 class LiveClient:
     """A client that keeps its vdi open as QEMU does.
 
-    Told that its vid became a snapshot, it looks the name up again and goes on with the map it has.
+    Told that its vid became a snapshot, it looks the name up again and continues with the map it has.
     """
 
     def __init__(self, cluster: SheepCluster, name: str, *, node: int = 0, answer_s: float = 60.0) -> None:
@@ -196,7 +198,7 @@ def referenced(inodes: Iterable[Inode]) -> set[int]:
 
 
 def stored(cluster: SheepCluster, kind: Callable[[int], bool] = is_data) -> Counter[int]:
-    """Objects of a kind -> number of copies or strips on disk."""
+    """Objects of a kind -> number of replicas or shards on disk."""
     found: Counter[int] = Counter()
     for (oid, _), holders in cluster.census().items():
         if kind(oid):

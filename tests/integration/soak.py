@@ -2,7 +2,7 @@
 
 What is done next depends on the seed and on what was done before, never on how long anything took, so a seed repeats
 its actions: volumes are created, written, snapshotted, cloned and deleted; nodes are killed, stopped, frozen and
-restarted; disks come and go, and weights are measured anew. Guests of their own write all the time. Now and then
+restarted; disks come and go, and weights are measured again. Guests of their own write all the time. Now and then
 everything heals and everything is checked.
 """
 

@@ -83,7 +83,7 @@ class SystemFaults:
         struct.pack_into("=q", self._page, 0, CALLS[call])  # last: from now on it counts
 
     def end(self) -> None:
-        """Nothing fails any more, and what hangs goes on."""
+        """Ends the fault, and lets hanging calls continue."""
         struct.pack_into("=q", self._page, 0, 0)
 
     @property

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 HANG_S = 120.0
 FAULTS = ("kill", "terminate", "stop", "hold")
-"""``stop`` freezes the whole process, so others take it for dead. With ``hold`` it still gives signs of life."""
+"""``stop`` freezes the whole process, so others consider it dead. With ``hold`` it still sends heartbeats."""
 
 
 class Ended(NamedTuple):
@@ -54,7 +54,7 @@ class Command:
         (self._directory / "paused").unlink(missing_ok=True)
 
     def finish(self):
-        """Lets it go on, and waits for its end."""
+        """Lets it continue, and waits for its end."""
         deadline = time.monotonic() + HANG_S
         while self.ended is None:
             assert time.monotonic() < deadline, f"dog {' '.join(self.words)} hangs"

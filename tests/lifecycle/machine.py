@@ -1,7 +1,7 @@
 """Everything that can be done to volumes, in two clusters that share a repository, against a model of every byte.
 
 Short operations change the model directly. A long one (backup, restore, mirror, import, export, full clone, promotion,
-forget, check) is a ``Job``: it may be killed at any step, or paused there while other operations go on. After every
+forget, check) is a ``Job``: it may be killed at any step, or paused there while other operations continue. After every
 action the machine reads all names in both clusters. Each must hold what the model says, or a change that the job which
 has just run is allowed to make.
 """
@@ -314,7 +314,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.put(site, name, replace(site.holds[name], data=bytes(data)))
 
     def template(self, site):
-        """The story goes on with a clone of a volume that has all its objects."""
+        """Continues the run with a clone of a volume that has all its objects."""
         if not self.free_name(site):
             self.delete(site)
         if (name := self.pick(self.volumes(site))) and (target := self.free_name(site)):

@@ -378,7 +378,7 @@ def test_concurrent_key_changes(dog, tmp_path):
 
 
 def test_a_stale_key_lock_is_taken_over(dog, monkeypatch):
-    """Its former holder notices that, and does not release the lock of its successor."""
+    """Its former owner notices that, and does not release the lock of its successor."""
     monkeypatch.setattr(key_lock, "STALE_S", 0.0)
     call = dog.site.states.call
     with ExitStack() as first:

@@ -2,7 +2,7 @@
 
     SHEEPDOG_SOAK_SEED=7 ./check --soak 5 tests/lifecycle
 
-repeats the actions of a long run. The threads of a command reach its steps in an order of their own, so a finding that
+repeats the actions of a long run. The threads of a command reach its steps in an unpredictable order, so a finding that
 depends on an interruption may need several runs.
 """
 

@@ -97,7 +97,7 @@ def test_protocol_reference_has_every_result():
 
 
 def test_command_reference_is_complete():
-    """Each command of dog has a section that names its options, and each option of sheep has a row."""
+    """Each command of dog has its own section that names its options, and each option of sheep has a row."""
     sections = {part.partition("\n")[0]: part for part in re.split(r"\n##+ ", commands["dog_reference"]())}
     sheep = commands["sheep_reference"]()
 

@@ -86,7 +86,7 @@ class SharedDisk:
 
 
 async def make_disk(simulation, hosts, objects, *, policy=0):
-    """A cluster with three copies or strips, and the volume ``disk``; returns a client and the volume's number."""
+    """A cluster with three replicas or shards, and the volume ``disk``; returns a client and the volume's vid."""
     await simulation.start(hosts)
     await simulation.format(copies=3, shift=20, policy=policy)
     dog = simulation.client("dog")

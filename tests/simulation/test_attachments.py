@@ -62,7 +62,7 @@ def healthy(simulation, host):
 
 
 def isolated(simulation, host):
-    """The host reaches nobody, and the network keeps what it sends."""
+    """The host is cut off from all others, and the network holds back what it sends."""
     simulation.isolate(host.number)
 
 

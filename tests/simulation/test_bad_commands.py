@@ -1,4 +1,4 @@
-"""A malformed management command fails alone: the node goes on, and stores nothing that it cannot read again."""
+"""A malformed management command fails alone: the node keeps running, and stores nothing that it cannot read again."""
 
 import json
 from pathlib import Path

@@ -74,8 +74,7 @@ def test_freed_before_it_is_named(there: bool, pause_s: float) -> None:
 
 @pytest.mark.slow
 def test_named_while_a_snapshot_is_made() -> None:
-    """A map entry that comes too late for the map that the volume goes on with is refused: whoever hears that an object
-    is named finds it there."""
+    """A map entry that comes too late for the new working volume's map is refused; an acknowledged one is in it."""
     answers = set()
 
     async def scenario(simulation: Simulation) -> None:

@@ -230,7 +230,7 @@ def test_a_move_whose_map_write_seems_to_fail():
 
 @pytest.mark.slow
 def test_a_move_without_space():
-    """The guest goes on with the overlay."""
+    """The guest keeps using the overlay."""
 
     async def scenario(simulation):
         disk = await Clone.make(simulation)

@@ -1,4 +1,4 @@
-"""A deletion works in batches, and frees exactly the objects that nobody else refers to."""
+"""A deletion works in batches, and frees exactly the objects that no other volume refers to."""
 
 from collections import Counter
 from functools import partial
@@ -226,7 +226,7 @@ def test_an_unfinished_clone(monkeypatch):
 
 @pytest.mark.slow
 def test_a_damaged_volume_goes_during_recovery(monkeypatch):
-    """Recovery has given up on some of its objects by then. It must not go on missing them."""
+    """Recovery has given up on some of its objects by then. It must stop counting them as missing."""
     deleted, finish = trio.Event(), Recovery._finish
 
     async def finish_late(recovery):
@@ -302,7 +302,7 @@ def test_the_base_of_an_unfinished_clone_changes(monkeypatch, first):
 
 @pytest.mark.slow
 def test_writes_after_an_outage_in_a_snapshot(monkeypatch):
-    """A classic client reconnects and goes on with its vid. The map that the child has copied lacks its new object."""
+    """A classic client reconnects and keeps its vid. The map that the child has copied lacks its new object."""
 
     async def scenario(simulation):
         one = await family(simulation)

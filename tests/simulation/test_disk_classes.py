@@ -227,7 +227,7 @@ def test_a_clone_moves_the_data_of_a_deleted_parent():
 
 @pytest.mark.slow
 def test_the_trash_and_a_reused_name():
-    """A restored volume goes on with its anchor and class. A clone that takes over a name moves without its parent."""
+    """A restored volume keeps its anchor and class. A clone that takes over a name moves without its parent."""
 
     async def scenario(simulation):
         site = await ClassSite(simulation).build()

@@ -11,7 +11,7 @@ GiB = 1 << 30
 
 
 def vnodes(simulation):
-    """By number of the node, as each running sheep has them; all the same."""
+    """The vnodes of each node, by its number. All running sheep must agree on them."""
     seen = {tuple(node.vnodes for node in one.sheep.state.ring.nodes) for one in simulation.running()}
     assert len(seen) == 1, seen
     return seen.pop()

@@ -297,7 +297,7 @@ def test_removal_keeps_the_quorum(monkeypatch):
 @pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize("copies", slow_except((1, 3), 1))
 def test_drain_a_disk(copies, seed):
-    """Even the only copies survive, and the node goes on after a loss of power."""
+    """Even the only copies survive, and the drain resumes after a loss of power."""
 
     async def scenario(simulation):
         site = await Site(simulation).build(3, copies)

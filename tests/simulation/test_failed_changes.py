@@ -1,4 +1,4 @@
-"""A member that cannot apply an ordered change does not go on with another state than the others have."""
+"""A member that cannot apply an ordered change does not continue with a state that differs from the others'."""
 
 from itertools import pairwise
 
@@ -62,7 +62,7 @@ def test_one_member_fails(number):
 
 
 def test_member_that_misses_a_snapshot():
-    """Its gateway would go on writing to the objects of the snapshot."""
+    """Its gateway would keep writing to the objects of the snapshot."""
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(3, 3)
@@ -102,7 +102,7 @@ def test_all_members_fail(crash):
 
 @pytest.mark.slow
 def test_member_that_keeps_failing():
-    """It stays away for longer each time, and the others go on changing the settings."""
+    """It stays away for longer each time, and the others keep changing the settings."""
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(3, 3)

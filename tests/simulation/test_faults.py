@@ -1,7 +1,7 @@
 """A cluster under faults keeps what it acknowledged, and its copies equal. Every failure names its seed.
 
-SHEEPDOG_SEEDS chooses the seeds: "7" or "100-200"; SHEEPDOG_RATE the requests per second of each guest's lanes. A
-seed that finds a bug becomes a test in ``test_rare_branches``.
+SHEEPDOG_SEEDS chooses the seeds: "7" or "100-200"; SHEEPDOG_RATE the requests per second of each guest's request
+streams. A seed that finds a bug becomes a test in ``test_rare_branches``.
 """
 
 import os
@@ -75,7 +75,7 @@ async def killed(simulation, rng):
 
 
 async def isolated(simulation, rng):
-    """One sheep is cut off from everybody, for a moment or until it was reported dead."""
+    """One sheep is cut off from all others, for a moment or until it was reported dead."""
     node = rng.choice(simulation.nodes)
     simulation.isolate(node.number)
     await trio.sleep(rng.choice((0.1, 1.0, simulation.cluster.session_s + 3)))
@@ -288,7 +288,7 @@ def test_the_batch_decoder_is_used(monkeypatch):
 
 @pytest.mark.slow
 def test_broken_invariant_fails_the_run(monkeypatch):
-    """The daemon only logs a callback that fires twice, and goes on. The simulation fails."""
+    """The daemon only logs a callback that fires twice, and continues. The simulation fails."""
     stored = FanOut.stored
 
     def twice(fan, result, _=None):

@@ -28,7 +28,7 @@ async def make_object(simulation, client):
 
 
 async def cut(simulation, gateway, primary):
-    """Nothing passes between the two, but both go on."""
+    """Nothing passes between the two, but both keep running."""
     simulation.network.cut(gateway.host, primary.host)
 
 
@@ -39,7 +39,7 @@ async def cut_and_broken(simulation, gateway, primary):
 
 
 async def isolated(simulation, gateway, primary):
-    """The gateway reaches nobody, not even the guest."""
+    """The gateway is cut off from all hosts, including the guest's."""
     simulation.isolate(gateway.number)
 
 
@@ -48,8 +48,10 @@ async def isolated(simulation, gateway, primary):
 @pytest.mark.parametrize("lasting_s", slow_except([0.3, 4.0], 4.0))
 @pytest.mark.parametrize("fault", [cut, cut_and_broken, isolated])
 def test_a_write_that_was_given_up_is_not_made_after_newer_ones(fault, lasting_s, through_primary, seed):
-    """A guest whose gateway cannot reach the primary goes on through another sheep, or the primary itself; the write
-    that it gave up does not come back when the network is whole again."""
+    """A guest whose gateway cannot reach the primary continues through another sheep, or the primary itself.
+
+    The write that it abandoned is not applied when the network has healed.
+    """
 
     async def scenario(simulation):
         await simulation.start(4)

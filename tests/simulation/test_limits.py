@@ -1,4 +1,4 @@
-"""Limits of volumes hold for every protocol, change under running guests, and touch nobody else."""
+"""Limits of volumes hold for every protocol, change under running guests, and affect no other volume."""
 
 from contextlib import suppress
 

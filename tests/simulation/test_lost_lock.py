@@ -19,7 +19,7 @@ CHANGES = {
 @pytest.mark.parametrize("begun", ["while away", "after the return"])
 @pytest.mark.parametrize("change", CHANGES)
 def test_the_former_holder_changes_nothing(change, begun):
-    """The others may have rolled its work back. A snapshot that went on then would leave no working volume."""
+    """The others may have rolled its work back. A snapshot that continued then would leave no working volume."""
 
     async def scenario(simulation):
         _, vid = await make_disk(simulation, 3, 2)

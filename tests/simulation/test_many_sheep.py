@@ -19,7 +19,7 @@ SHEEP = 5
 
 
 def test_only_who_was_away_asks_what_was_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members hear together that everybody has everything, and know it as well as who asks them."""
+    """Members learn together that an epoch is clean, so only a node that was away asks for the last clean epoch."""
     asked: Counter[str] = Counter()
     point = VersionServer.point
 

@@ -14,8 +14,10 @@ COPIES = 3
 
 @pytest.mark.slow
 def test_a_dead_second_network_is_done_without(caplog):
-    """When one node's I/O interface loses every packet in the middle of writes, these go on over the main
-    addresses, the log says so, nobody leaves, and all copies are equal."""
+    """When one node's I/O interface loses every packet, writes continue over the main addresses.
+
+    The log says so, no node leaves, and all replicas are equal.
+    """
     caplog.set_level(logging.WARNING, "sheepdog.daemon.requests.peers")
 
     async def scenario(simulation):

@@ -22,7 +22,7 @@ OBJECTS = 16
     ],
 )
 def test_not_named_yet(shards, policy, change):
-    """Recovery brings them to their new holders, though no volume names them."""
+    """Recovery brings the objects to their new replica nodes, although no block map refers to them."""
 
     async def scenario(simulation):
         await simulation.start(4)

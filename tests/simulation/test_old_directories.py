@@ -118,7 +118,7 @@ def test_founder_checks_itself(refusals):
 
 @pytest.mark.parametrize(("copies", "expected"), [(3, {b"2"}), (1, {b"1", b"2"})])
 def test_accepted_old_copy(copies, expected):
-    """The objects of an old copy that the operator has accepted are used only where nobody has newer ones."""
+    """The objects of an old copy that the operator has accepted are used only where no node has newer ones."""
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(3, 1, volume_copies=copies)

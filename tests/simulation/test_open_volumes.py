@@ -157,7 +157,7 @@ MISSED = {
 @pytest.mark.parametrize("setup", slow_except(["init", "classic"], "init"))
 @pytest.mark.parametrize("what", MISSED)
 def test_what_a_node_has_missed(what, setup):
-    """The guest goes on with its volume after any snapshots, as a backup takes and deletes. It never gets another."""
+    """The guest keeps its volume after any snapshots, such as a backup takes and deletes. It never gets another."""
     change, continues = MISSED[what]
 
     async def scenario(simulation):
@@ -181,7 +181,7 @@ def test_what_a_node_has_missed(what, setup):
 
 @pytest.mark.slow
 def test_change_of_a_client_that_gave_up():
-    """It waited for the block map while its sheep was cut off, and its client went on elsewhere. It is not applied."""
+    """It waited for the block map while its sheep was cut off, and its client moved to another. It is not applied."""
 
     async def scenario(simulation):
         await make_disk(simulation, 3, 1)

@@ -96,7 +96,7 @@ def test_client_that_went_unseen():
 
 
 def test_member_that_does_not_answer():
-    """Its disk hangs. The primary gives its request up, and the object does not stay unsettled."""
+    """Its disk hangs. The primary abandons its request, and the object does not stay possibly divergent."""
 
     async def scenario(simulation):
         one = await OneObject().make(simulation)

@@ -1,4 +1,4 @@
-"""A sheep that was away sets aside what it holds before it joins: afterwards everybody would wait for that."""
+"""A returning sheep marks its objects stale before it joins, because afterwards all nodes would wait for that."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OBJECTS = 20
 
 @pytest.mark.parametrize("missed", [True, False], ids=["cluster went on", "all were away"])
 def test_set_aside_before_the_join(monkeypatch: pytest.MonkeyPatch, missed: bool) -> None:
-    """If the cluster went on without it, no recently written object is live when it joins; if not, everything is."""
+    """If the cluster continued without it, no recently written object is live when it joins; if not, everything is."""
 
     async def scenario(simulation: Simulation) -> None:
         await simulation.start(3)

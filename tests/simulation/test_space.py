@@ -161,7 +161,7 @@ def test_unreadable_inode_and_recovery(monkeypatch):
 
 @pytest.mark.slow
 def test_cost(monkeypatch):
-    """Nothing is measured unless somebody asks, many questions share one measurement, and old maps are read once."""
+    """Space is measured only on request, many requests share one measurement, and old maps are read once."""
     maps = []
     read = space.Space._read
 

@@ -58,7 +58,7 @@ def test_shards_that_are_being_written_when_a_node_joins(monkeypatch):
 
 
 def test_disks_that_change_while_a_shard_is_marked_stale(monkeypatch):
-    """Another thread reads the index anew just before the store has the stale version."""
+    """Another thread rereads the index just before the store has the stale version."""
 
     async def scenario(simulation):
         key = ShardKey((await Disk().make(simulation, zones=(0,), copies=1, objects=1)).oids[0])

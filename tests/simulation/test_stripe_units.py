@@ -224,7 +224,7 @@ def test_interrupted_partial_writes(fault, seed, machines, monkeypatch, tmp_path
                     simulation.network.cut(node.host, simulation.nodes[deaf].host)
             await trio.sleep(0.03)
             tasks.cancel_scope.cancel()
-        if fault == "one":  # with the gateway, so that nobody repeats a write
+        if fault == "one":  # with the gateway, so that no write is repeated
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(gateway.kill)
                 tasks.start_soon(simulation.nodes[victim].kill)

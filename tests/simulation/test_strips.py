@@ -1,4 +1,4 @@
-"""Erasure-coded volumes under the faults of ``test_faults``, with the same seeds: strips always fit together."""
+"""Erasure-coded volumes under the faults of ``test_faults``, with the same seeds: shards are always consistent."""
 
 import pytest
 import trio
@@ -25,12 +25,12 @@ def _eager(monkeypatch):
 
 
 class StripedWorkload(Workload):
-    """Judges strips in place of copies."""
+    """Checks erasure-coded shards in place of replicas."""
 
     unit_bytes = 0
 
     async def prepare(self, copies):
-        """Without a unit, a read beside a write of a sector may have one strip from before it, and one from after."""
+        """Without a unit, a read concurrent with a write of a sector may get one shard from before it and one after."""
         await super().prepare(copies)
         state = self.simulation.running()[0].sheep.state
         self.unit_bytes = 4096 if state.thin and "stripe-units" in state.features.on else 0
@@ -89,5 +89,5 @@ def test_order_that_is_lent(faults, guests, seed):
 @pytest.mark.parametrize("seed", seeds("1-2"))
 @pytest.mark.parametrize("guests", [1, 3])
 def test_classic_stripes(guests, seed):
-    """The same with stripes of 512 bytes, where a write of whole sectors reads nothing and changes every strip."""
+    """The same with stripes of 512 bytes, where a write of whole sectors reads nothing and changes every shard."""
     run(seed, mixed, guests, setup="classic")

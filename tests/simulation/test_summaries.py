@@ -361,7 +361,7 @@ async def coded_absence(simulation, asked):
 @pytest.mark.slow
 @pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: changes are ignored"])
 def test_shards_that_come_back(monkeypatch, planted):
-    """The other nodes take back the erasure-coded shards that they had handed over, and read only the changed ones."""
+    """The other nodes revive the erasure-coded shards that they had handed over, and read only the changed ones."""
     asked, serve = set(), VersionServer.serve
     monkeypatch.setattr(VersionServer, "serve", lambda self, key, *rest: asked.add(key.oid) or serve(self, key, *rest))
     options = {"setup": "init", "recovery_delay_s": 600, "redundancies": [sheepdog_redundancy()]}

@@ -308,7 +308,7 @@ def test_rename_before_the_outage(monkeypatch, absent):
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [(2, 1, 0), (2, 0), (1, 2, 0)], ids=lambda order: "".join(map(str, order)))
 def test_epoch_that_only_the_absent_host_logged(order):
-    """The others continue under the same number. After the next outage their epoch counts, whoever starts first."""
+    """The others continue under the same number. After the next outage their epoch counts, in any start order."""
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(3, 3)

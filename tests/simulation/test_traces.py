@@ -32,7 +32,7 @@ def shape(spans: list[Span], parent: int) -> list[tuple[str, object]]:
 
 @pytest.mark.parametrize("through", ["a volume", "the wire"])
 def test_a_write(through: str) -> None:
-    """A write is seen at its gateway, at the object's primary and at each other holder, in one trace."""
+    """A write is seen at its gateway, at the object's primary and at each other replica node, in one trace."""
 
     async def scenario(simulation: Simulation) -> None:
         await simulation.start(4)

@@ -68,7 +68,7 @@ def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, p
 
 @pytest.mark.slow
 def test_power_cut_right_after_the_first_lone_write(monkeypatch):
-    """The witness is slow to hear that a host has left. The voters know of the write's epoch all the same."""
+    """The witness is slow to learn that a host has left. The voters know of the write's epoch anyway."""
 
     async def scenario(simulation):
         await cluster(simulation, monkeypatch)

@@ -134,9 +134,9 @@ def pieces(place):
 
 @pytest.mark.slow
 def test_killed_run_and_restoration(cluster, tmp_path):
-    """The same command goes on where a killed run was, at once, and leaves one snapshot of its own.
+    """The same command resumes a killed run at once, and leaves one snapshot of its own.
 
-    A volume whose restoration was killed opens for nobody, and the same command completes it.
+    A volume whose restoration was killed cannot be opened, and the same command completes it.
     """
     place = tmp_path / "backups"
     make(cluster, "large", "72M", (1, 0, 64 * MiB))
@@ -262,7 +262,7 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
 
 @pytest.mark.slow
 def test_every_kind_of_volume(cluster, tmp_path):
-    """Encrypted ones are saved as they are stored, and open with their passphrase; strips and large objects return."""
+    """Encrypted volumes are saved as stored and open with their passphrase; erasure codes and object sizes return."""
     place = str(tmp_path / "backups")
     secret = tmp_path / "passphrase"
     secret.write_text("correct horse\n")

@@ -95,7 +95,7 @@ def history(cluster, states, name):
 
 @SCHEMES
 def test_every_node_tells_the_ranges(cluster, states, redundancy):
-    """The answer is exact for settled objects of snapshots, and the whole object for all others."""
+    """The answer is exact for objects of snapshots that need no resync, and the whole object for all others."""
     name = f"ranges{redundancy.replace(':', '')}"
     filled(cluster, states, name, redundancy)
     old = freeze(states, name, "old")

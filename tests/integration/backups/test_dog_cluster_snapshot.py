@@ -87,10 +87,13 @@ def delete_all(cluster: SheepCluster) -> None:
 
 
 def test_save_and_load(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """Two vdis with different copies and one with strips; two states, each loaded by tag or by index
-    into a cluster of another size: the same listing, the same bytes, a working vdi for each name, and the default
-    redundancy that was saved. A target that is not formatted is formatted, an empty one as well, without a question;
-    one with vdis asks. What was loaded can be written, and deleted without a rest."""
+    """Two saved states load, by tag or by index, into a cluster of another size.
+
+    The source has two volumes with different numbers of replicas, and an erasure-coded one. The target gets the same
+    listing, the same bytes, a working volume for each name, and the saved default redundancy. An unformatted or empty
+    target is formatted without a question; one with volumes asks. What was loaded can be written, and deleted
+    completely.
+    """
     clean(source)
     words = {"two": (), "three": ("-c", "3"), "strips": ("-c", "2:1")}
     for number, (name, options) in enumerate(words.items()):
@@ -284,8 +287,10 @@ def test_deleted_between_two_saves(source: SheepCluster, target: SheepCluster, t
 
 @pytest.mark.parametrize("rounds", [[((), -1), (("copy",), 1)], [((), 1), (("base",), -1)]], ids=["copy", "base"])
 def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path: Path, rounds) -> None:
-    """After a load each deletion frees exactly what nobody else sees, in either order, also where the saved
-    cluster had dropped references before, had clones, and where only some of the relatives were loaded."""
+    """After a load, each deletion frees exactly what no other volume refers to, in either order.
+
+    That also holds if the saved cluster had dropped references or had clones, and if only some relatives were loaded.
+    """
     clean(source)
     source.dog("vdi", "create", "-P", "base", "4M")
     for number in range(3):

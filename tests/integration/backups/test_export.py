@@ -115,7 +115,7 @@ def test_encrypted(cluster, tmp_path):
 
 
 def test_one_moment(cluster, tmp_path):
-    """Whoever writes meanwhile: the image has nothing without what was written before it."""
+    """While a guest writes, the image shows one point in time: it has no write without the earlier ones."""
     volumes = ClusterVolumes(cluster.address(1), user="a guest")
     volumes.create("busy", 100 * MiB)
     guest = volumes.open("busy")
@@ -244,7 +244,7 @@ def test_killed(cluster, tmp_path, monkeypatch):
 
 
 def test_its_sheep_dies(fresh_cluster):
-    """The export goes on through another one."""
+    """The export continues through another sheep."""
     cluster = fresh_cluster(3, redundancy="2")
     cluster.format()
     content = pattern(3, 160 * MiB)

@@ -73,7 +73,7 @@ def refused(cluster: SheepCluster, code: int, *words: str, **options) -> str:
 
 
 def names(cluster: SheepCluster) -> dict[str, int]:
-    """Of all vdis, with the bytes of their objects: also of those that nobody can open."""
+    """The names of all volumes, including those that cannot be opened, with the bytes of their objects."""
     return {vdi["name"]: vdi["used"] for vdi in json.loads(cluster.dog("vdi", "list", "--json").stdout)}
 
 
@@ -196,7 +196,7 @@ def test_what_is_no_image(cluster, raw, tmp_path):
 @pytest.mark.slow
 @needs_qemu
 def test_images_that_need_others(cluster, raw, tmp_path):
-    """Other files are read only if that is wanted: they may be none of the business of whoever made the image."""
+    """Other files are read only on request, because an untrusted image could name any file."""
     top = tmp_path / "top.qcow2"
     subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", str(raw), str(top)], check=True)
     flat = tmp_path / "flat.vmdk"
@@ -246,7 +246,7 @@ def test_names_that_are_taken(cluster, raw):
 
 @pytest.mark.slow
 def test_downloads(cluster):
-    """They go on after a broken connection, and say what the server says."""
+    """A download resumes after a broken connection, and its errors quote the server."""
     with ImageServer(DISK, breaks_after=7 * MiB) as server:
         cluster.dog("vdi", "import", server.url, "web")
         assert server.begins == [0, 7 * MiB, 14 * MiB, 21 * MiB, 28 * MiB]
@@ -347,7 +347,7 @@ def test_a_download_without_a_validator_is_not_continued():
 
 @pytest.mark.slow
 def test_interrupted(cluster):
-    """Ctrl-C leaves nothing. While it runs, the work is listed, no guest gets the vdi, and nobody else the name."""
+    """Ctrl-C leaves nothing. A running import is listed as a job, and keeps guests and other imports off its volume."""
     dog = start(cluster, "vdi", "import", "-", "x")
     dog.stdin.write(pattern(1, 90 * MiB))
     dog.stdin.flush()
@@ -369,7 +369,7 @@ def test_interrupted(cluster):
 
 @pytest.mark.slow
 def test_killed(cluster, raw):
-    """The same image goes on with what is missing; for another one what there is has to be given up in words."""
+    """An import of the same image resumes with the missing objects; that of another one needs ``-f``."""
     content = pattern(5, 40 * MiB)
     with ImageServer(content, stops_at=24 * MiB) as server:
         dog = start(cluster, "vdi", "import", server.url, "k")
@@ -404,7 +404,7 @@ def test_killed(cluster, raw):
 
 @pytest.mark.slow
 def test_its_sheep_dies(fresh_cluster):
-    """The import goes on through another one, also in a cluster with locks."""
+    """The import continues through another sheep, also in a cluster with locks."""
     cluster = fresh_cluster(3, redundancy="2")
     cluster.format("-l")
     content = pattern(3, 40 * MiB)

@@ -48,7 +48,7 @@ def mirror(here, there, *names):
 
 
 def test_a_second_site(sites):
-    """Copies follow what changes, open for nobody until they are promoted, and can go back the other way round."""
+    """Mirrors follow the changes, cannot be opened until they are promoted, and can be reversed."""
     here, there = sites
     make(here, "a", "32M", (1, 0, 8 * MiB), (2, 20 * MiB, MiB))
     make(here, "b", "8M", (3, 0, MiB))
@@ -89,7 +89,7 @@ def test_a_second_site(sites):
     write(there, "a", 0, pattern(9, MiB))
     why = refused(here, 3, "vdi", "mirror", "run", "a", "--to", there.address())
     assert "--replace to make it a mirror again" in why
-    write(here, "a", 12 * MiB, pattern(8, MiB))  # which nobody needs any more
+    write(here, "a", 12 * MiB, pattern(8, MiB))  # this write is to be discarded
     sent = json.loads(out(there, "vdi", "mirror", "run", "a", "--to", here.address(), "--replace", "--json"))["sent"]
     assert sent == MiB
     out(here, "vdi", "mirror", "promote", "a")
@@ -97,8 +97,10 @@ def test_a_second_site(sites):
 
 
 def test_interruptions(sites):
-    """A sheep dies and a run is killed in the middle; a state that is half there is never what a copy becomes, and the
-    next run goes on. When the first cluster is gone, its volumes are in the second as they were last."""
+    """A sheep dies and a run is killed midway. A partial state never becomes the mirror's, and the next run resumes.
+
+    When the first cluster is gone, the second has its volumes in their last state.
+    """
     here, there = sites
     out(here, "vdi", "create", "-z", "20", "v", "64M")
     write(here, "v", 0, pattern(1, 16 * MiB))

@@ -67,8 +67,10 @@ def check_contents(cluster: SheepCluster, vdis: list[Facts]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHIVES if find_vectors() else [None])
 def test_recorded_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path, name: str) -> None:
-    """A cluster that the original left goes on under our sheep: all volumes, snapshots and attributes, through every
-    node, deleted ones stay deleted, every check is clean, and it can be written, snapshotted and deleted.
+    """A cluster that the original left keeps working under our sheep.
+
+    All volumes, snapshots and attributes are readable through every node, deleted ones stay deleted, and every check is
+    clean. Volumes can be written, snapshotted and deleted.
 
     Placement follows from addresses, so the sheep must have the ports that were recorded.
     """
@@ -194,7 +196,7 @@ def test_built_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path)
         common = {"size": 3 * MiB, "shift": 20}
         put(inode_oid(old), stores.inode(b"v", vid=old, tag=b"s", snap_ctime=1 << 32, owners={0: old, 1: old},
                                          references={0: (0, 2), 1: (0, 2)}, **common))  # fmt: skip
-        # The working volume wrote object 1 anew, which dropped (1, 0) of the snapshot's.
+        # The working volume rewrote object 1, which dropped (1, 0) of the snapshot's.
         put(inode_oid(new), stores.inode(b"v", vid=new, snap_id=2, parent=old, owners={0: old, 1: new},
                                          references={0: (1, 0)}, **common))  # fmt: skip
         put(inode_oid(clone), stores.inode(b"c", vid=clone, parent=old, owners={0: old, 1: old},

@@ -1,5 +1,7 @@
-"""What nobody can read now is not gone: volumes keep their names while nodes are away, and are there again when the
-nodes are, whatever their addresses are by then."""
+"""A volume that is currently unreadable is not gone.
+
+It keeps its name while its nodes are away, and returns with them, even if their addresses have changed.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def read(cluster, node):
 
 
 def lasting(spec):
-    """The cluster option with a session of 5 s, which outlasts a stall, for sheep whose end nobody waits for."""
+    """The cluster option with a session of 5 s, which outlasts a stall, for sheep whose expiry no test waits for."""
     return re.sub(r"\bttl=\d+", "ttl=5", re.sub(r"\btimeout=\d+", "timeout=5000", spec))
 
 
@@ -161,7 +161,7 @@ class Cable:
 
 @WITH_SERVICE
 def test_partition(sheep_cluster, tmp_path, servers, driver):
-    """A sheep without contact stops serving while the others go on; with contact it is one of them again."""
+    """A sheep without contact stops serving while the others continue; with contact it becomes a member again."""
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
     cable = Cable(service.address, servers)
@@ -233,7 +233,7 @@ def test_session_expires(sheep_cluster, tmp_path, servers, driver):
 
 @ALL
 def test_early_return(sheep_cluster, tmp_path, servers, driver):
-    """A sheep killed and started again at once, before anybody missed it, is a member in the end.
+    """A sheep killed and started again at once, before the others have noticed, is a member in the end.
 
     ZooKeeper's ends with the original's words first. It can start as soon as the others have noticed the crash.
     """
@@ -412,7 +412,7 @@ def test_raft_voter_replaced(tmp_path, servers, old):
 
 @ALL
 def test_stopped_sheep_returns(sheep_cluster, driver):
-    """A stopped process is left behind by the others, which go on; awake it joins again before it serves."""
+    """The others drop a stopped process and continue; when it resumes, it joins again before it serves."""
     cluster = sheep_cluster(3, setup="classic", driver=driver)
     fill(cluster)
     changed = bytes(MiB) + DATA[MiB:]
@@ -459,7 +459,7 @@ def assert_refused(base, stack, expected):
 
 
 def test_bad_options(tmp_path, servers):
-    """Options that make no sense end the sheep with 1 and with a message that names what is wrong."""
+    """Invalid options end the sheep with 1 and with a message that names what is wrong."""
     (tmp_path / "secret").write_text("secret")
     one, two = (f"{HOST}:{port}" for port in services.hold_ports(2, servers))
     assert_refused(
@@ -485,7 +485,7 @@ def test_bad_options(tmp_path, servers):
 
 
 def assert_waiting(base, stack, expected):
-    """Sheep with these cluster options go on trying, and say these words about it."""
+    """Sheep with these cluster options keep trying, and log these words about it."""
     processes = [start_sheep(base, index, spec, stack) for index, (spec, _) in enumerate(expected)]
     alarm = threading.Timer(END_S, lambda: [process.kill() for process in processes])
     alarm.start()

@@ -45,8 +45,7 @@ def written(load: Load) -> dict[str, bytes]:
 
 
 def check_everything(cluster: SheepCluster, contents: dict[str, bytes]) -> None:
-    """Every node reads the same, every copy or strip is where the ring says and nowhere else, and
-    dog finds nothing to repair."""
+    """Every node reads the same, every replica or shard is exactly where the ring says, and dog repairs nothing."""
     for name, content in contents.items():
         for sheep in cluster.live:
             assert read_all(cluster, name, node=sheep.index) == content, f"{name} through sheep {sheep.index}"
@@ -80,7 +79,7 @@ def check_everything(cluster: SheepCluster, contents: dict[str, bytes]) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    """Three nodes in three zones, 2 copies or strips 2:1, objects of 1 MiB."""
+    """Three nodes in three zones, 2 replicas or 2:1 shards, objects of 1 MiB."""
     cluster = start_cluster(3, copies=2)
     cluster.format("-z", "20")
     return cluster
@@ -103,8 +102,10 @@ def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
 @pytest.mark.covering
 @pytest.mark.parametrize("victim", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
-    """The oldest member, and then one that is not the oldest, is killed while one client writes through it and one
-    through another; both go on, the epoch rises by one for the death and one for the return, nothing is lost."""
+    """A member (the oldest, then another) is killed while one client writes through it and one through another.
+
+    Both clients continue, the epoch rises by one for the death and by one for the return, and nothing is lost.
+    """
     epoch = cluster.epoch((victim + 1) % 3)
     with writers(cluster, f"kill{victim}-", first=victim, guests=2) as load:
         load.progress(10)
@@ -172,8 +173,7 @@ def _status(cluster: SheepCluster, node: int) -> bytes:
 
 @pytest.mark.slow
 def test_strips_survive_a_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """An erasure-coded volume (2:1 on four nodes) is written through the death and the return of a node and
-    has all its strips afterwards."""
+    """A volume (2:1 on four nodes) that is written while a node dies and returns has all its shards afterwards."""
     cluster = fresh_cluster(4, redundancy="2:1")
     cluster.format("-z", "20")
     with writers(cluster, "strips", first=1) as load:

@@ -1,5 +1,5 @@
-"""Every fault of the table, on real sheep under load: what was acknowledged is there, all copies are identical without
-anybody having looked at them, and the invariants hold.
+"""Every fault of the table, on real sheep under load: acknowledged writes are there, all replicas are identical before
+any check has compared them, and the invariants hold.
 
 Driver, store and redundancy are those of the environment (SHEEPDOG_TEST_CLUSTER, _STORE, _REDUNDANCY); without it
 Raft, the plain store and three copies. ``SHEEPDOG_FAULTS_SEED`` chooses other writes.
@@ -47,7 +47,7 @@ def prepare(cluster: SheepCluster, *words: str) -> None:
 
 
 def witness_intact(cluster: SheepCluster) -> None:
-    """What nobody has touched is what it was."""
+    """The volume that no guest has touched is unchanged."""
     before = pattern(1, 4 * MiB)
     for sheep in cluster.live:
         assert read_all(cluster, "witness", node=sheep.index) == before[:MiB] + pattern(2, MiB) + before[2 * MiB :]
@@ -133,15 +133,16 @@ def wired_wholly(
 
 @pytest.mark.parametrize("fault", WIRES, ids=lambda fault: fault.name)
 def test_wires(wired_locally: SheepCluster, fault: Fault) -> None:
-    """The data network is cut while everybody is a member: whatever needs the lost ones waits, and nothing is
-    acknowledged without them."""
+    """The data network is cut while all nodes stay members: writes that need the lost ones wait unacknowledged."""
     tell(wired_locally, fault)
 
 
 @pytest.mark.parametrize("fault", QUORUM, ids=lambda fault: fault.name)
 def test_quorum(wired_wholly: SheepCluster, fault: Fault) -> None:
-    """Machines vanish from the network while their processes live on: the majority makes the missing copies and goes
-    on, the minority serves nothing and comes back."""
+    """Machines vanish from the network while their processes keep running.
+
+    The majority rebuilds the missing replicas and continues; the minority serves nothing and comes back.
+    """
     tell(wired_wholly, fault, answer_s=8.0)
 
 
@@ -151,7 +152,7 @@ def on_small_disk(
 ) -> Iterator[tuple[SheepCluster, loop_disk.LoopDisk, loop_disk.LoopDisk]]:
     """Four sheep, the last one on a small file system, and another such file system.
 
-    The space for objects is the same with strips, whose log comes besides.
+    The space for objects is the same with erasure coding, whose log needs space in addition.
     """
     _need(loop_disk.why_not())
     base = tmp_path_factory.mktemp("disks")
@@ -161,7 +162,7 @@ def on_small_disk(
         loop_disk.LoopDisk(base / "sheep3", size) as disk,
         loop_disk.LoopDisk(base / "disk3x", DISK_BYTES) as more,
     ):
-        # the same share for everybody, however small its disk
+        # the same share for every node, however small its disk
         cluster = start_cluster(4, base=base, driver=spec_of(DRIVER, base), disks=(), options=("-V", "64"))
         prepare(cluster, "-V")
         yield cluster, disk, more

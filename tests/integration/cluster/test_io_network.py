@@ -16,8 +16,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_a_dead_second_network_is_done_without(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """The traffic among sheep takes the second network; when every packet of one sheep's is lost in the middle
-    of writes, they go on over the main address, the log says so, nobody leaves, and all copies are equal."""
+    """The traffic among sheep uses the second network, and falls back to the main one.
+
+    When one sheep loses every packet there, writes continue over the main address, the log says so, no node leaves, and
+    all replicas are equal.
+    """
     if (lacking := network.why_not()) is not None:
         missing_service(lacking)
     with network.Network(3, second=True) as wires:

@@ -80,7 +80,7 @@ def test_deaths_in_every_order(fresh_cluster: Start) -> None:
 
 def test_rolling_replacement(fresh_cluster: Start) -> None:
     """Five times the oldest goes and a fresh one comes; then all seven start and know every epoch."""
-    cluster = most_may_die(fresh_cluster)(7, setup="classic", redundancy="2")  # two at a time: too few for strips
+    cluster = most_may_die(fresh_cluster)(7, setup="classic", redundancy="2")  # two at a time: too few for 2:1
     for index in range(2, 7):
         cluster.stop(index)
         wipe(cluster, index)

@@ -22,7 +22,7 @@ Start = Callable[..., SheepCluster]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Start) -> SheepCluster:
-    """Four sheep, 2 copies or strips 2:1 by default."""
+    """Four sheep, 2 replicas or 2:1 shards by default."""
     cluster = start_cluster(4, copies=2)
     cluster.format()
     return cluster
@@ -189,7 +189,7 @@ def test_collapse(expendable: SheepCluster) -> None:
 
 @pytest.mark.slow
 def test_deleted_while_a_node_was_away(cluster: SheepCluster) -> None:
-    """A vdi that was deleted stays deleted when a node returns with its objects, and nobody gets them back."""
+    """A deleted volume stays deleted when a node returns with its objects, and no other node recovers them."""
     fill(cluster, "rec16", 16, size=12 * MiB)
     vid = vid_of_name(cluster, "rec16")
     cluster.kill(2)
@@ -274,7 +274,7 @@ def test_short_absence(fresh_cluster: Start) -> None:
     cluster.restart(2)
     in_place(cluster, 2)
 
-    if "-j" not in cluster.options:  # the replay of a journal makes the files anew
+    if "-j" not in cluster.options:  # the replay of a journal recreates the files
         assert {oid for oid, version in versions(2).items() if before[2].get(oid) != version} <= {written}
     at = index_of(written) * MiB
     same_everywhere(cluster, {"short": content[:at] + fresh + content[at + MiB :]})

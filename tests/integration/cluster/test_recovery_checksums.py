@@ -13,7 +13,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
-COUNT = 20  # so that the first sheep is the first holder of some
+COUNT = 20  # so that the first sheep is the primary of some
 
 
 @pytest.mark.parametrize(("transport", "shift"), [("tcp", 22), ("tcp", 23), ("tls", 22)])

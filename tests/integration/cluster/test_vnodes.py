@@ -37,9 +37,11 @@ def by_size(cluster: SheepCluster) -> list[int]:
 
 
 def test_sizes(fresh_cluster: Start, tmp_path: Path) -> None:
-    """File systems of 1:2:4 give vnodes in that ratio, also before the format, and another member of another size
-    changes everybody's in its epoch. A disk is plugged, and a node dies during the reweight and returns
-    later: all agree, the copies follow the new weights and nothing is lost."""
+    """File systems of 1:2:4 give vnodes in that ratio, also before the format.
+
+    A new member of another size changes the vnodes of all in its epoch. Then a disk is plugged, and a node dies during
+    the reweight and returns later: all agree, the replicas follow the new weights, and nothing is lost.
+    """
     if (lacking := loop_disk.why_not()) is not None:
         missing_service(lacking)
     with ExitStack() as disks:

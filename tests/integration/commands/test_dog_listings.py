@@ -302,7 +302,7 @@ def test_questions(cluster: SheepCluster) -> None:
 
 
 def test_unknown_store(cluster: SheepCluster) -> None:
-    """A store that nobody has: the list of those that there are, exit 2, the cluster as before."""
+    """An unknown store gets the list of the available ones and exit code 2, and the cluster is unchanged."""
     before = out(cluster, "vdi", "list", "-r")
     done = cluster.dog("cluster", "format", "-f", "-b", "nosuch", "-c", "1", check=False)
     assert (done.returncode, done.stderr) == (2, b"Format failed: Targeted backend store is not found\n")

@@ -85,8 +85,7 @@ def target(cluster: SheepCluster, node: int) -> Iterator[Callable[..., int]]:
 
 
 def test_exclusive(cluster: SheepCluster) -> None:
-    """The owner is listed through every node; nobody else gets the vdi, of either kind, through any node, until
-    it is released; a second release is harmless."""
+    """Every node lists the owner, and refuses both kinds of lock until the release; a second release is harmless."""
     cluster.dog("vdi", "create", "v", "2M")
     vid = vid_of_name(cluster, "v")
     assert lock(cluster, 1, "v") == Result.SUCCESS
@@ -133,7 +132,7 @@ def test_owner_dies(cluster: SheepCluster) -> None:
 
 @contextmanager
 def guest(cluster: SheepCluster, node: int, name: str) -> Iterator[NbdClient]:
-    """Somebody who has the volume open for writing; at the end the connection breaks."""
+    """A client that has the volume open for writing; at the end its connection breaks."""
     disk = NbdClient.connect(f"127.0.0.1:{cluster.sheep[node].nbd_port}")
     try:
         disk.go(name)
@@ -169,9 +168,10 @@ def test_guest_that_ends(cluster: SheepCluster) -> None:
 
 
 def test_shared(cluster: SheepCluster) -> None:
-    """The first is "modified", the next "invalidated" until it has read the inode again; until then all it asks
-    for with the flag of a target fails with 0x1d; then both are "shared", and whoever comes then is "shared", too. A
-    map write by one makes it "modified" and the others "invalidated". Twice the same, or exclusively, gets 7."""
+    """The first is "modified", the next "invalidated" until it has read the inode again; until then all it asks for
+    with the flag of a target fails with 0x1d; then both are "shared", and a later one is "shared", too. A map write by
+    one makes it "modified" and the others "invalidated". Twice the same, or exclusively, gets 7.
+    """
     cluster.dog("vdi", "create", "mp", "2M")
     vid = vid_of_name(cluster, "mp")
 
@@ -235,8 +235,10 @@ def test_unlock_messages(cluster: SheepCluster) -> None:
 
 
 def test_snapshot_of_a_locked_vdi(cluster: SheepCluster) -> None:
-    """Whether the lock stays with the snapshot or goes on with the working vdi, exactly one of them has it; if
-    it went along, nobody else gets the vdi, and the client's release of the old id ends it."""
+    """After a snapshot, exactly one of the snapshot and the working volume has the lock.
+
+    If the working volume has it, no other client gets that, and the client's release of the old id ends the lock.
+    """
     cluster.dog("vdi", "create", "v", "2M")
     old = vid_of_name(cluster, "v")
     assert lock(cluster, 0, "v") == 0
@@ -330,8 +332,11 @@ def test_many_locks(cluster: SheepCluster) -> None:
 
 
 def test_guest_of_a_sheep_that_stood_still(cluster: SheepCluster) -> None:
-    """A sheep stands still until it is counted out, with a guest's volume open. If nobody else opens the volume the
-    guest goes on. Otherwise the guest gets errors, and nothing that it had under way is written."""
+    """A sheep with a guest's volume open is frozen until its session expires.
+
+    If no other client opens the volume, the guest continues. Otherwise it gets errors, and none of its requests in
+    flight is written.
+    """
     for taken in (False, True):
         name = f"vm{taken:d}"
         cluster.dog("vdi", "create", name, "4M")

@@ -1,4 +1,4 @@
-"""dog changes volumes while others do, too: nothing that somebody was told is done gets lost (VDI, SNAP)."""
+"""dog changes volumes while other clients do too, and no acknowledged change is lost (VDI, SNAP)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def nbd(cluster: SheepCluster, name: str, *, node: int = 0) -> NbdClient:
 
 @contextmanager
 def held_back(cluster: SheepCluster, held: int | str) -> Iterator[tuple[int, threading.Event, threading.Event]]:
-    """(port, arrived, go on): a way to the first sheep on which requests of that kind wait until they may go on.
+    """A proxy to the first sheep that holds back requests of that kind. Yields (port, ``arrived``, ``go_on``).
 
     :param held: the name of a management command; or an opcode, and then the sheep seems too old for the API.
     """

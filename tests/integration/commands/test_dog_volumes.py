@@ -56,8 +56,11 @@ def refused(cluster: SheepCluster, code: int, stderr: str, *words: str, stdout: 
 
 
 def test_recycling_after_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """What was deleted before a restart of everybody still counts as deleted: the rest of the family takes its
-    inodes along, the numbers come back, and all sheep agree on what is used and deleted."""
+    """What was deleted before a restart of all nodes still counts as deleted.
+
+    Deleting the rest of the family removes its inodes too, the vids are reused, and all sheep agree on what is used and
+    deleted.
+    """
     cluster = fresh_cluster(2, store="plain", redundancy="1")
     cluster.format("-R", "-z", "20")
     cluster.dog("vdi", "create", "v", "2M")
@@ -277,9 +280,11 @@ def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
-    """16 PB are listed, ten places up to the end read what was written, holes are zeros; the
-    same with a node gone, after its return and after a restart of everybody, and so for snapshots, a clone and strips;
-    deleting frees the objects and the nodes of the tree."""
+    """16 PB are listed, ten places up to the end read what was written, and holes are zeros.
+
+    The same holds with a node gone, after its return and after a restart of all nodes, and also for snapshots, a clone
+    and erasure coding. Deleting frees the objects and the nodes of the tree.
+    """
     cluster = start_cluster(3, store="plain", redundancy="2")
     cluster.format()
     snapshots: dict[tuple[str, str], bytes] = {}
@@ -379,8 +384,10 @@ def test_hyper_volume_limits(cluster: SheepCluster) -> None:
 
 
 def test_vm_state(cluster: SheepCluster) -> None:
-    """What a client saves as vm state with a snapshot is there under that snapshot's id, also after the vdi
-    went on; it is checked with the snapshot, and goes with it."""
+    """The VM state that a client saves with a snapshot stays under that snapshot's id when the volume changes.
+
+    It is checked and deleted with the snapshot.
+    """
     from sheepdog.client.volume import read_object, write_object
     from sheepdog.model.ids import vmstate_oid
 

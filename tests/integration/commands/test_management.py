@@ -112,7 +112,7 @@ def test_bad_addresses_and_certificates(cluster, tmp_path):
 
 
 def test_failover(cluster):
-    """The client skips a dead address, and its calls go on without an error when its sheep is killed."""
+    """The client skips a dead address, and its calls continue without an error when its sheep is killed."""
     with closing(reserve_port()) as unused, ThreadPoolExecutor(1) as thread:
         client = Client([f"127.0.0.1:{unused.getsockname()[1]}", cluster.address(2)], **options(cluster))
         volume = client.create_volume("survivor", MiB)

@@ -47,7 +47,7 @@ def run_sheep(*arguments: str, through: Sequence[str] = ()) -> tuple[int, str]:
 
 @pytest.fixture
 def port() -> Iterator[str]:
-    """A port that nobody else is given."""
+    """A reserved port without a listener."""
     with reserve_port() as holder:
         yield str(holder.getsockname()[1])
 
@@ -208,8 +208,10 @@ def test_noise_on_the_port(cluster: SheepCluster) -> None:
 
 
 def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
-    """Each of the 256 opcodes, known or not, with a header of zeros and with a body of one byte: an answer each time,
-    or a closed connection, and nothing goes on behind it; unknown ones, 0xff among them, give INVALID_PARMS."""
+    """Each of the 256 opcodes, with a header of zeros and with a body of one byte, is answered or disconnected.
+
+    No request stays active afterwards. Unknown opcodes, 0xff among them, give INVALID_PARMS.
+    """
     ending = {Op.SHUTDOWN, Op.KILL_NODE, Op.MAKE_FS}  # they do what they say
     changing = {Op.DISABLE_RECOVER, Op.ALTER_CLUSTER_COPY, Op.SET_LOGLEVEL, Op.FORCE_RECOVER, Op.MD_PLUG}
     changing.add(Op.REWEIGHT)  # it begins an epoch whenever other programs have changed the free space
@@ -408,7 +410,7 @@ def test_room_that_is_too_small(cluster: SheepCluster) -> None:
 
 
 def test_many_idle_and_broken_connections(cluster: SheepCluster) -> None:
-    """200 connections that say nothing, or break in the middle of a body, keep nobody from being served."""
+    """200 connections that send nothing, or break in the middle of a body, do not block other clients."""
     streams = [raw(cluster) for _ in range(200)]
     for stream in streams[::2]:
         stream.sendall(header(Op.WRITE_OBJ, flags=WRITE, length=4096) + bytes(100))
@@ -420,7 +422,7 @@ def test_many_idle_and_broken_connections(cluster: SheepCluster) -> None:
 
 
 def test_dog_without_a_sheep(port: str) -> None:
-    """Nobody listens: the address is named, and the exit code is that of the command."""
+    """Without a listener, the error names the address, and the exit code is that of the command."""
     for words, code in ((("node", "list"), 2), (("vdi", "read", "x"), 1), (("cluster", "shutdown"), 1)):
         done = subprocess.run(
             run_python("sheepdog_cli.dog", *words, "-p", port), capture_output=True, timeout=60, check=False

@@ -42,7 +42,7 @@ def weighed(directory: Path, size: int) -> Path:
 
 
 def three(start: Start, base: Path) -> SheepCluster:
-    """Three sheep with two disks each, 2 copies or strips 2:1."""
+    """Three sheep with two disks each, 2 replicas or 2:1 shards."""
     disks = [
         [weighed(base / f"disk{index}{letter}", size * GiB) for letter, size in zip("ab", sizes, strict=True)]
         for index, sizes in enumerate(SIZES)
@@ -59,7 +59,7 @@ def vnodes(cluster: SheepCluster, index: int = 0) -> tuple[int, ...]:
 
 
 def changed(cluster: SheepCluster, epoch: int, wanted: tuple[int, ...]) -> None:
-    """In that epoch the sheep have so many vnodes, everybody agrees, and everything is where it belongs."""
+    """In that epoch the sheep have so many vnodes, all agree, and everything is where it belongs."""
     wait_until(lambda: cluster.epoch(cluster.live[0].index) >= epoch, f"epoch {epoch}")
     in_place(cluster, 2)
     all_agree(cluster)

@@ -24,7 +24,7 @@ Start = Callable[..., SheepCluster]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Start) -> SheepCluster:
-    """Three sheep, 2 copies or strips 2:1, objects of 1 MiB."""
+    """Three sheep, 2 replicas or 2:1 shards, objects of 1 MiB."""
     cluster = start_cluster(3, copies=2, disks=())
     cluster.format("-z", "20")
     return cluster
@@ -52,11 +52,11 @@ def paths(cluster: SheepCluster, index: int) -> list[str]:
 
 
 def complete(cluster: SheepCluster, contents: dict[str, bytes]) -> None:
-    """All copies are there and equal, or all strips, and belong together."""
+    """All replicas are present and equal, or all shards are present and consistent."""
     cluster.wait_recovered()
     same_everywhere(cluster, contents)
     if len(cluster.live) < cluster.shards and cluster.needed > 1:
-        return  # dog checks strips only where each has a zone
+        return  # dog checks shards only where each has a zone
     for name in contents:
         wait_until(partial(clean, cluster, name), "a clean check")
 
@@ -135,8 +135,7 @@ def out_of_place(cluster: SheepCluster, index: int) -> list[str]:
 
 @pytest.mark.slow
 def test_plugged_disk_gets_its_share_at_once(cluster: SheepCluster) -> None:
-    """Objects move to a new disk as soon as it is plugged in, though nobody uses them, and `dog node recovery` shows
-    how far that is."""
+    """Even idle objects move to a new disk as soon as it is plugged in, and `dog node recovery` shows the progress."""
     contents = {"md1": fill(cluster, "md1", 1, size=20 * MiB)}
     cluster.wait_recovered()
     cluster.dog("node", "recovery", "set-throttle", "1", "3600000", node=0)  # holds all objects but one
@@ -177,8 +176,10 @@ def test_failing_disks(cluster: SheepCluster) -> None:
 
 @pytest.mark.slow
 def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
-    """A disk that vanishes while nobody touches it holds no recovery of others up: it is taken out when they ask what
-    is there, or by the periodic check of the packs."""
+    """An idle disk that vanishes does not delay the recovery of other nodes.
+
+    It is taken out when they ask for its objects, or by the periodic check of the packs.
+    """
     idle = disk(cluster, "disk1idle")
     cluster.dog("node", "md", "plug", idle, input=b"yes\n", node=1)
     cluster.wait_recovered()
@@ -270,8 +271,10 @@ def copies_by_object(cluster: SheepCluster, members: tuple[int, ...]) -> dict[in
 
 @pytest.mark.slow
 def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
-    """A node of an erasure-coded cluster that loses the bigger of its two disks costs nobody a read, before and after
-    its strips are rebuilt on the smaller one."""
+    """A node of an erasure-coded cluster loses the bigger of its two disks.
+
+    No read fails, before or after its shards are rebuilt on the smaller one.
+    """
     cluster = fresh_cluster(4, redundancy="2:1", disks=())
     cluster.format("-z", "20")
     big = cluster.base / "disk1big"

@@ -168,7 +168,7 @@ def test_clone_of_another_layout(fresh_cluster, tmp_path):
 
 @pytest.mark.slow
 def test_damage_on_each_host(fresh_cluster, tmp_path):
-    """Two replicas with different bad blocks give the whole volume, and so does an index that a node has set aside."""
+    """Two replicas with different bad blocks give the whole volume, and so does an index renamed as damaged."""
     cluster = fresh_cluster(2, redundancy="2", thin=True)
     cluster.format()
     content = fill(cluster, "disk", 1, size=SIZE)

@@ -57,8 +57,11 @@ def eat(directory: Path) -> Path:
 
 
 def test_no_byte_left(fresh_cluster: Start, small_disks: Path) -> None:
-    """On disks that something else has filled to the last byte, sheep live through changes of membership, serve what
-    they have, refuse what needs space, end and start again; when there is space everything goes on."""
+    """Sheep survive on disks that another program has filled to the last byte.
+
+    They handle changes of membership, serve what they have, refuse what needs space, stop and start again. When there
+    is space, all work resumes.
+    """
     cluster = fresh_cluster(3, copies=2, redundancy="2", disks=(), base=small_disks)
     cluster.format()
     contents = {"a": fill(cluster, "a", 1, size=16 * MiB)}
@@ -85,7 +88,7 @@ def test_no_byte_left(fresh_cluster: Start, small_disks: Path) -> None:
 
 
 def test_filled_by_volumes(fresh_cluster: Start, small_disks: Path) -> None:
-    """Volumes fill all disks and a node dies: nobody follows it, the others keep room, and deleting makes space."""
+    """Volumes fill all disks and a node dies: the others survive and keep some room, and deleting makes space."""
     cluster = fresh_cluster(3, copies=2, redundancy="2", disks=(), base=small_disks)
     cluster.format()
     contents = {"a": fill(cluster, "a", 1, size=12 * MiB)}
@@ -165,8 +168,10 @@ def drop_cached(directory: Path) -> None:
 
 @pytest.mark.parametrize("options", [(), ("-j", "size=64M")], ids=["log", "journal"])
 def test_write_errors_for_a_moment(fresh_cluster: Start, thin_disk: ThinDisk, options: tuple[str, ...]) -> None:
-    """A disk takes nothing for a moment, and would answer the next flush with success. Nobody ever reads what was there
-    before, through whichever sheep, and the sheep starts again."""
+    """A disk fails writes for a moment, and would answer the next flush with success.
+
+    No read through any sheep returns the old data, and the sheep starts again.
+    """
     cluster = fresh_cluster(
         3, copies=2, redundancy="2", sync=True, disks=(), base=thin_disk.place.parent,
         options=options,

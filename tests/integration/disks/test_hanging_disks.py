@@ -1,4 +1,4 @@
-"""A disk that gives neither data nor errors: its sheep is no member while that lasts, and nobody waits for it."""
+"""A disk returns neither data nor errors: its sheep is not a member while that lasts, and no node waits for it."""
 
 from __future__ import annotations
 

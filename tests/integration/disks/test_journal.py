@@ -112,7 +112,7 @@ def test_small_writes_without_a_journal(one):
     write(one, "alpha", 5000, pattern(2, 4096))
     write(one, "alpha", 7000, pattern(3, 4096))
     one.kill(0)
-    shard.overwrite(without)  # as if the power had been lost: nobody flushed the object
+    shard.overwrite(without)  # as after a power loss: the object was never flushed
 
     one.restart(0)
 
@@ -259,7 +259,8 @@ def test_torn_record(one):
 def test_three_nodes(fresh_cluster, store, redundancy):
     """Three sheep with journals are killed at once, one loses what it had not flushed: acknowledged data is there.
 
-    Copies in the plain store, strips in the tree store: the original's replay knew neither strips nor directories.
+    It uses replicas in the plain store and shards in the tree store, because the original's replay supported neither
+    shards nor directories.
     """
     cluster = fresh_cluster(3, options=JOURNAL, sync=True, store=store, redundancy=redundancy)
     cluster.format()

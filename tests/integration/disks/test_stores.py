@@ -149,7 +149,7 @@ def test_failing_operation_leaves_nothing(two: SheepCluster) -> None:
 
 
 def test_convert_one_node(two: SheepCluster) -> None:
-    """The store of a stopped sheep is converted to tree and back; the cluster goes on with both kinds together."""
+    """The store of a stopped sheep is converted to tree and back; the cluster works with both kinds together."""
     two.dog("cluster", "format", "-f", "-b", "plain", "-c", "2")
     two.dog("vdi", "create", "alpha", "16M")
     content = pattern(70, 9 * MiB)
@@ -178,8 +178,10 @@ def test_convert_one_node(two: SheepCluster) -> None:
 
 
 def test_other_layout(two: SheepCluster) -> None:
-    """A sheep started with another store than its objects were written by refuses, says what to do, and touches
-    nothing; with the right one it goes on."""
+    """A sheep that is started with the wrong store for its objects refuses, says what to do, and changes nothing.
+
+    With the right store it starts.
+    """
     two.dog("cluster", "format", "-f", "-b", "plain", "-c", "2")
     two.dog("vdi", "create", "alpha", "8M")
     content = pattern(80, 5 * MiB)

@@ -35,7 +35,7 @@ Start = Callable[..., SheepCluster]
 Case = tuple[str, str, int]
 FAULT_S = 3.0  # as long as a fault waits for its call
 
-# What can happen to each call; the rest makes no sense of it.
+# The faults that each call can really have.
 POSSIBLE = {
     "open": ("EIO", "ENOSPC", "EINTR"),
     "pwrite": ("EIO", "ENOSPC", "EINTR", "short"),
@@ -74,9 +74,9 @@ class Scene:
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def tell(self, case: Case) -> bool:
-        """The fault happens, and afterwards everybody has what was acknowledged. False when that call did not come.
+        """Injects the fault, and checks that all nodes have the acknowledged writes. False if the call never came.
 
-        :raises AssertionError: somebody has not.
+        :raises AssertionError: a node lacks one.
         """
         cluster, load = self.cluster, self.load
         victim = cluster.sheep[-1]

@@ -40,7 +40,7 @@ def right(address, name, length):
     ("end", "length"), [("farewell", 4096), ("farewell", 256 * 1024), ("half-closed", 256 * 1024), ("deaf", 512)]
 )
 def test_nothing_is_dropped_at_the_end(cluster, end, length):
-    """Writes before DISC or the last byte of a half-closed socket are made and answered, if somebody still listens."""
+    """Writes before DISC or the last byte of a half-closed socket are applied, and answered if the client listens."""
     name = f"{end}{length}"
     address = f"127.0.0.1:{cluster.sheep[0].nbd_port}"
     cluster.dog("vdi", "create", name, str(COUNT * STRIDE))
@@ -62,7 +62,7 @@ def test_nothing_is_dropped_at_the_end(cluster, end, length):
         else:
             assert sorted(struct.iter_unpack(">IIQ", rest(stream))) == [(0x67446698, 0, i) for i in range(COUNT)]
 
-    deadline = time.monotonic() + 30  # nobody was told when the deaf client's writes were done
+    deadline = time.monotonic() + 30  # the deaf client gets no answer when its writes are done
     while end == "deaf" and right(address, name, length) < COUNT and time.monotonic() < deadline:
         time.sleep(0.1)
     assert right(address, name, length) == COUNT

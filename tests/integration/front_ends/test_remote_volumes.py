@@ -74,7 +74,7 @@ def test_keeps_its_volume_through_a_rename(cluster):
 
 
 def test_its_sheep_dies(start_cluster):
-    """Requests of all threads go on through the next sheep, and nothing that was answered is lost."""
+    """Requests of all threads continue through the next sheep, and nothing that was answered is lost."""
     cluster = start_cluster(3)
     cluster.format()
     volumes = ClusterVolumes(cluster.address(), user="a test")
@@ -117,7 +117,7 @@ def test_its_sheep_dies(start_cluster):
 
 
 def test_who_comes_later(start_cluster, monkeypatch):
-    """A sheep that joined since is known when it is needed: here nobody else is left."""
+    """A sheep that joined since is known when it is needed: here no other sheep is left."""
     monkeypatch.setattr(gateways, "LEARN_S", 0.1)
     cluster = most_may_die(start_cluster)(3)
     cluster.format()

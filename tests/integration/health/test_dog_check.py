@@ -99,8 +99,11 @@ def damaged(cluster: SheepCluster) -> SheepCluster:
 # The cases with missing replicas come first, because the census has those rebuilt after 20 s at the earliest.
 @pytest.mark.parametrize("name", sorted(CASES, key=lambda name: not CASES[name].lost))
 def test_damage(damaged: SheepCluster, name: str) -> None:
-    """-e names every missing copy and repairs nothing; check repairs what a majority of the copies that
-    were found decides, says so, and leaves everything else as it is; a second check finds nothing that it can mend."""
+    """``-e`` names every missing replica and repairs nothing.
+
+    A check repairs what a majority of the existing replicas decides, reports that, and changes nothing else. A second
+    check finds nothing that it can repair.
+    """
     cluster, case = damaged, CASES[name]
     oid = data_oid(vid_of_name(cluster, name), 0)
     shown = {"oid": f"{oid:016x}"}
@@ -191,7 +194,7 @@ def test_missing_and_unknown(cluster: SheepCluster) -> None:
 
 
 def test_strips(cluster: SheepCluster) -> None:
-    """A deleted strip is rebuilt, two as well; more than the parity are a failure; a changed byte is reported."""
+    """A deleted shard is rebuilt, two as well; more than the parity are a failure; a changed byte is reported."""
     cluster.dog("vdi", "create", "-c", "4:2", "strips", "4M")
     content = pattern(8, 4 * MiB)
     write(cluster, "strips", 0, content)
@@ -228,8 +231,10 @@ def test_strips(cluster: SheepCluster) -> None:
 
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_strips_while_clients_write(cluster: SheepCluster, rounds: int) -> None:
-    """Strips that go missing or bad while clients write are made anew without mixing old and new: whatever
-    was answered is read back at once and afterwards."""
+    """Shards that go missing or bad while clients write are rebuilt without mixing old and new data.
+
+    Every acknowledged write reads back, at once and afterwards.
+    """
     name = f"busy strips {rounds}"
     cluster.dog("vdi", "create", "-c", "2:1", name, "1M")
     write(cluster, name, 0, bytes(MiB))
@@ -334,8 +339,10 @@ def test_whole_cluster(cluster: SheepCluster) -> None:
 
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_while_clients_write(cluster: SheepCluster, rounds: int) -> None:
-    """Copies that differ because a write is on its way are not mended with old data: whatever was written and
-    answered is read back at once and afterwards, and all copies are equal in the end."""
+    """Replicas that differ because a write is in flight are not repaired with old data.
+
+    Every acknowledged write reads back, at once and afterwards, and all replicas are equal in the end.
+    """
     name = f"busy {rounds}"
     cluster.dog("vdi", "create", name, "2M")
     write(cluster, name, 0, bytes(2 * MiB))

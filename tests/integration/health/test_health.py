@@ -42,7 +42,7 @@ def state(cluster: SheepCluster) -> str:
 
 
 def on_terminal(cluster: SheepCluster, *words: str) -> str:
-    """What ``dog`` shows to somebody who sits in front of it."""
+    """What ``dog`` prints on a terminal."""
     ours, its = pty.openpty()
     command = [sys.executable, "-m", "sheepdog_cli.dog", *words, "-p", str(cluster.sheep[0].port)]
     subprocess.run(command, stdout=its, check=True, timeout=60)
@@ -88,7 +88,7 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster], capsys:
 
 @pytest.mark.slow
 def test_waiting(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """A classic cluster that waits for somebody says for whom."""
+    """A classic cluster that waits for nodes names them."""
     cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="3")
     cluster.format("-z", "20")
     for index in range(3):

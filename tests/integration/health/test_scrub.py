@@ -64,7 +64,7 @@ def disk(cluster: SheepCluster, name: str, seed: int, size: int = 3 * MiB) -> tu
 
 
 def test_read_of_a_flipped_byte(cluster: SheepCluster) -> None:
-    """Whoever is asked, a client gets the right bytes, and the wrong ones are replaced at once."""
+    """Through any node a client gets the right bytes, and the wrong ones are replaced at once."""
     content, oids = disk(cluster, "flipped", 1)
     for oid, index in zip(oids, (0, 1, 2), strict=True):
         shard = replicas(cluster, oid)[index]
@@ -114,7 +114,7 @@ def test_scrub_repairs(cluster: SheepCluster) -> None:
 
 
 def test_all_copies_corrupt(cluster: SheepCluster) -> None:
-    """Where no good copy is left that is said, clients get an error, and everything is kept for whoever can do more."""
+    """If no good replica is left, that is reported, clients get an error, and all replicas are kept for a rescue."""
     content, oids = disk(cluster, "lost", 4)
     copies = replicas(cluster, oids[1])
     before = [shard.flip(123_456) for shard in copies]
@@ -136,7 +136,7 @@ def test_all_copies_corrupt(cluster: SheepCluster) -> None:
     assert f"no good copy of {oids[1]:016x}".encode() in checked.stderr
     assert contents(copies) == flipped
 
-    # One good copy from somewhere mends all.
+    # One good replica repairs all.
     copies[0].overwrite(before[0])
     after = scrub(cluster)
 
@@ -159,7 +159,7 @@ def test_check_repairs(cluster: SheepCluster) -> None:
 
 
 def test_rate_and_stop(cluster: SheepCluster) -> None:
-    """A pass keeps to its rate, can be stopped, and goes on where it was."""
+    """A pass keeps to its rate, can be stopped, and resumes where it stopped."""
     disk(cluster, "slow", 6, 12 * MiB)
     cluster.dog("node", "scrub", "start", "-R", "1")
     wait_until(lambda: status(cluster, 0)["bytes"] > 0, "something is read")
@@ -180,7 +180,7 @@ def test_rate_and_stop(cluster: SheepCluster) -> None:
 
 
 def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
-    """A corrupt copy is no source: a node that gets the object anew gets the right bytes, whoever leads."""
+    """A corrupt replica is no source, even on the primary: a node that recovers the object gets the right bytes."""
     content, oids = disk(cluster, "moved", 7)
     spoilt = {oid: replicas(cluster, oid)[0] for oid in oids}
     for shard in spoilt.values():
@@ -259,7 +259,7 @@ def cluster_start(cluster: SheepCluster) -> None:
 
 
 def test_strips(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """With checksums a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
+    """With checksums, reads avoid a shard with a flipped byte, and it is rebuilt; two of 2:1 are reported."""
     cluster = fresh_cluster(3, store="tree", redundancy="2:1")
     cluster.format("-z", "20")
     content, oids = disk(cluster, "strips", 9)
@@ -290,8 +290,10 @@ def test_strips(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """After ``kill -9`` of all holders no copy is known. They are compared soon, without a pass: one that went bad
-    becomes as the others, and what goes bad from then on is noticed."""
+    """After ``kill -9`` of all replica nodes, no replica has checksums. They are compared soon, without a scrub pass.
+
+    One that went bad is repaired from the others, and later damage is detected.
+    """
     cluster = fresh_cluster(3, store="plain", redundancy="3", options=("--scrub", "interval=10,rate=1000"))
     cluster.format("-z", "20")
     content, oids = disk(cluster, "killed", 10)

@@ -154,7 +154,7 @@ def _lose_and_replace_the_first(hosts: Hosts) -> None:
 
 
 def test_goes_on(hosts: Hosts) -> None:
-    """What interrupted a setup is named; without it the same command goes on, and what is done is never done again."""
+    """A setup names what interrupted it. Once that is gone, the same command resumes, and repeats no finished step."""
     place = hosts.base / "0"
     (place / "obj").mkdir(parents=True)
     with open(place / "lock", "w") as lock:

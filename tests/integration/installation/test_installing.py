@@ -1,4 +1,4 @@
-"""Whoever installs from a URL or a copy has everything. Wheels are for test_first_hosts.py."""
+"""An installation from a URL or a copy is complete. Wheels are for test_first_hosts.py."""
 
 from __future__ import annotations
 

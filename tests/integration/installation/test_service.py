@@ -90,7 +90,7 @@ def test_missing_sheep(
 
 
 def test_manager_that_is_gone(tmp_path: Path) -> None:
-    """A socket that nobody has is worth a warning; the sheep runs as without it."""
+    """A notification socket without a listener causes a warning; the sheep runs as without it."""
     with reserve_port() as holder:
         sheep = subprocess.Popen(
             run_python(

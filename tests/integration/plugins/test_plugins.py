@@ -147,7 +147,7 @@ def test_wrong_plugins(broken: Site, tmp_path: Path, words: list[str], message: 
 
 @pytest.fixture
 def acme(site: Site) -> Site:
-    """One plugin of each kind, as somebody wrote them from the guide of release 0.1.0."""
+    """One plugin of each kind, written from the guide of release 0.1.0."""
     site.install(
         "acme-all",
         ("cluster", "alone", "acme_cluster"), ("store", "byvolume", "acme_store"),
@@ -180,8 +180,10 @@ def start(acme: Site, tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen
 
 @pytest.mark.processes
 def test_plugins_of_each_kind(acme: Site, tmp_path: Path, start: Callable[..., subprocess.Popen[bytes]]) -> None:
-    """A sheep made of plugins of others alone: driver, store, transport, redundancy and front end do what they are for,
-    the observer hears of it, and what it raises harms nobody."""
+    """A sheep works with third-party plugins alone: driver, store, transport, redundancy and front end.
+
+    The observer gets its announcements, and its exceptions do no harm.
+    """
     base = tmp_path / "store"
     head = f"unix:{tmp_path}/heads"
     with reserve_port() as holder:
@@ -245,8 +247,10 @@ def test_wrong_options_of_plugins(acme: Site, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_stranger_changes_no_volume(site: Site, tmp_path: Path, sheep_cluster: Callable[..., SheepCluster]) -> None:
-    """Another plugin that claims the strips of volumes, installed later, is never asked; new volumes may choose it
-    where nobody has chosen yet."""
+    """A plugin that is installed later and claims the erasure code of existing volumes is never used for them.
+
+    New volumes may choose it for a code that has no plugin yet.
+    """
     cluster = sheep_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     content = bytes(range(256)) * 4096
@@ -291,7 +295,7 @@ BROKEN_COMMANDS = {
 
 @pytest.mark.slow
 def test_broken_commands_do_no_harm(site: Site) -> None:
-    """Each says what is wrong with it. The help, the other plugins and the built-in commands work all the same."""
+    """Each says what is wrong with it. The help, the other plugins and the built-in commands still work."""
     site.install("acme-greet", ("command", "greet", "acme_greet"), source=GREETING)
     site.install("acme-vdi", ("command", "vdi", "acme_vdi"), source=BOMB)
     for name, (source, _) in BROKEN_COMMANDS.items():

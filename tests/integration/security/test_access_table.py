@@ -240,7 +240,7 @@ def test_what_a_client_claims(scene):
 
 
 def test_client_follows_its_volume(scene):
-    """An open connection goes on after its volume has grown and got a snapshot, and ends its use with the volume."""
+    """An open connection keeps working after a resize and a snapshot, and loses its access when the volume goes."""
     cluster = scene.cluster
     with open(cluster.base / "moving.pem", "w") as file:
         authority = Authority.read(str(cluster.base / "authority.pem"))

@@ -109,8 +109,10 @@ def test_guests_see_what_disks_do_not(cluster, tmp_path, secret):
 
 
 def test_images_without_a_key(cluster, tmp_path, secret):
-    """The volume as it is stored can be saved and written back by somebody who has no key; zeros stay holes. What the
-    manual says makes a plain disk of it without Sheepdog."""
+    """A user without a key can save the volume as it is stored and write it back; zeros stay holes.
+
+    The manual's commands turn the image into a plain disk without Sheepdog.
+    """
     cluster.dog("vdi", "create", "--encrypted", "disk", "40M", *secret)
     cluster.dog("vdi", "write", "disk", "12M", *secret, input=b"some data")
     stored = cluster.dog("vdi", "read", "--encrypted", "disk").stdout

@@ -56,7 +56,7 @@ def issue(path: Path, authority: Authority, identity: Identity, days: int = 365)
 
 
 class Elsewhere:
-    """Somebody on the host of the third sheep, who talks to the first one."""
+    """A client on the host of the third sheep, which talks to the first one."""
 
     def __init__(self, cluster: SheepCluster, wires: network.Network) -> None:
         self._address = cluster.sheep[0].address
@@ -71,8 +71,11 @@ class Elsewhere:
 
 
 def test_who_may_do_what(cluster: SheepCluster, shared_wires: network.Network, tmp_path: Path) -> None:
-    """Over the network nobody is served without a certificate, an administrator may do everything, and a client reads
-    and writes his volume. Who refuses says why, in words that old tools have where the tool may be old."""
+    """Over the network every client needs a certificate.
+
+    An administrator may do everything, and a client reads and writes its volume. A refusal gives its reason, in words
+    that old tools know where the tool may be old.
+    """
     authority = Authority.read(str(cluster.base / "authority.pem"))
     client = issue(tmp_path / "c.pem", authority, Identity(Role.CLIENT, "c", frozenset({b"web"})))
     foreign = issue(tmp_path / "f.pem", Authority.new(), Identity(Role.ADMINISTRATOR, "f"))
@@ -130,8 +133,7 @@ def test_who_may_join(cluster: SheepCluster, tmp_path: Path) -> None:
 
 
 def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """``dog cluster certificate renew`` changes what sheep show to whoever connects from then on. Clients that are
-    connected notice nothing."""
+    """``dog cluster certificate renew`` changes what sheep present to new connections; open ones are unaffected."""
     cluster = fresh_cluster(3, transport="tls")
     cluster.format("-z", "20")
     assert cluster.credentials is not None
@@ -159,8 +161,10 @@ def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_from_tcp_to_tls(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
-    """A running cluster changes over as docs/tls.md says: each sheep is restarted twice, and guests go on. In between
-    one that speaks nothing but TLS is not let in."""
+    """A running cluster changes over as docs/tls.md says: each sheep is restarted twice, and guests continue.
+
+    In between, a sheep that speaks only TLS is not admitted.
+    """
     cluster = fresh_cluster(3, network=wires, transport="tcp")
     cluster.format("-z", "20")
     authority = Authority.new()

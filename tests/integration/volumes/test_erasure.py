@@ -31,7 +31,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def strips(cluster: SheepCluster, vid: int, kind: Callable[[int], bool] = is_data) -> dict[int, list[int]]:
-    """Objects of a vid -> the strip numbers that are on disks."""
+    """Objects of a vid -> the shard indexes that are on disks."""
     found: dict[int, list[int]] = {}
     for oid, index in cluster.census():
         if kind(oid) and (oid >> 32 & 0xFFFFFF) == vid:
@@ -133,7 +133,7 @@ def test_losing_nodes(fresh_cluster):
 
 
 def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
-    """Strip numbers that every object of the vid has on sheep that run; empty while objects differ."""
+    """Shard indexes that every object of the vid has on sheep that run; empty while objects differ."""
     found: dict[int, set[int]] = {}
     for (oid, index), places in cluster.census().items():
         if is_data(oid) and (oid >> 32 & 0xFFFFFF) == vid and any(cluster.sheep[n].running for n in places):
@@ -196,9 +196,9 @@ def test_shutdown_and_restart(fresh_cluster, tmp_path):
 
 @pytest.mark.slow
 def test_strict(fresh_cluster):
-    """Strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
+    """Strict mode with erasure coding: too few zones halt writes, reads continue, a returning node lifts it.
 
-    Too few zones abort a check. Without strict mode writes go on with fewer strips.
+    Too few zones abort a check. Without strict mode writes continue with fewer shards.
     """
     cluster = fresh_cluster(4, store="plain", redundancy="2:2")
     cluster.format("-t")
@@ -222,8 +222,8 @@ def test_strict(fresh_cluster):
 def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     """All nodes are killed in the middle of writes and one disk is lost: every stripe has its old or its new content.
 
-    So has an object that is written as a whole, into spares. The log of strips and these spares are there after
-    the kill and gone after an orderly end.
+    So has an object that is written as a whole, into spares. The log of shards and these spares are there after the
+    kill and gone after an orderly end.
     """
     cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
@@ -280,7 +280,7 @@ def test_killed_at_once_and_a_disk_lost(fresh_cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["2:1", "4:2", "2:4", "4:1"])
 def test_strips_on_disk(cluster, policy):
-    """Every accepted D:P stores D+P strips of each object; the inode is replicated."""
+    """Every accepted D:P stores D+P shards of each object; the inode is replicated."""
     name = f"strips{policy.replace(':', 'x')}"
     total = sum(map(int, policy.split(":")))
     cluster.dog("vdi", "create", "-c", policy, name, "16M")
@@ -316,7 +316,7 @@ def test_default_and_mixed(cluster):
 
 @pytest.mark.slow
 def test_partial_writes(cluster):
-    """Writes inside a strip, across strips, stripes and objects, through all gateways, read back right."""
+    """Writes inside a shard, across shards, stripes and objects, through all gateways, read back right."""
     cluster.dog("vdi", "create", "partial", "12M")
     rng = random.Random(6)
     content = bytearray(12 * MiB)
@@ -335,7 +335,7 @@ def test_partial_writes(cluster):
 
 @pytest.mark.slow
 def test_check_rebuilds(cluster):
-    """A strip that was deleted is rebuilt by ``vdi check``, which says which."""
+    """A shard that was deleted is rebuilt by ``vdi check``, which says which."""
     cluster.dog("vdi", "create", "lost", "4M")
     write(cluster, "lost", 0, pattern(3, 4 * MiB))
     oid = data_oid(vid_of_name(cluster, "lost"), 0)
@@ -352,7 +352,7 @@ def test_check_rebuilds(cluster):
 
 @pytest.mark.slow
 def test_check_reports(cluster):
-    """A byte that flips behind a sheep is put right by its checksum; more than P missing strips are a failure.
+    """A byte that flips under a running sheep is found and repaired; more than P missing shards are a failure.
 
     One that was changed while no sheep ran is reported as inconsistent: ``test_dog_check.py``.
     """
@@ -407,7 +407,7 @@ def test_snapshots_and_clones(cluster):
 
 @pytest.mark.slow
 def test_attributes_and_vmstate(cluster):
-    """Attributes and VM state of an erasure-coded vdi are stored in strips and read back."""
+    """Attributes and VM state of an erasure-coded vdi are stored in shards and read back."""
     cluster.dog("vdi", "create", "state", "4M")
     cluster.dog("vdi", "setattr", "state", "colour", "blue")
     assert cluster.dog("vdi", "getattr", "state", "colour").stdout.strip() == b"blue"

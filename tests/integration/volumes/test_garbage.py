@@ -1,4 +1,4 @@
-"""Data objects live exactly as long as somebody can read them."""
+"""Data objects live exactly as long as a volume or snapshot refers to them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def formatted(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 @pytest.fixture
 def cluster(formatted: SheepCluster) -> SheepCluster:
-    """Three nodes, 2 copies or strips 2:1, objects of 1 MiB, and nothing stored yet."""
+    """Three nodes, 2 replicas or 2:1 shards, objects of 1 MiB, and nothing stored yet."""
     formatted.format("-f", "-z", "20")
     return formatted
 
@@ -80,8 +80,7 @@ ORDERS = {
 
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_chain_of_snapshots_leaves_nothing(cluster: SheepCluster, order: str) -> None:
-    """Whatever the order of deletion, after each step exactly the objects that nobody can see any
-    more are gone, and after the last one no data and no ledger is left."""
+    """In any order of deletion, each step frees exactly the unreferenced objects, and the last leaves no ledger."""
     states = chain(cluster, "chain", 5, 4)
     assert kinds(cluster)["data"] == 5 + 4, "one object more in each round"
     for tag in ORDERS[order]([*states]):

@@ -171,8 +171,10 @@ def test_limits_that_make_no_sense(cluster, words, why):
 
 
 def test_renaming(cluster):
-    """Whoever has the volume open goes on, also through another sheep, which is told the former name; the new one means
-    it with its snapshots."""
+    """A client that has the volume open continues, also through another sheep, to which it gives the former name.
+
+    The new name refers to the volume and its snapshots.
+    """
     out(cluster, "vdi", "create", "before", "8M")
     volumes = ClusterVolumes(cluster.address(1), user="a guest")
     disk = volumes.open("before")

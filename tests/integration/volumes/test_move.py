@@ -31,7 +31,7 @@ def used_bytes(cluster):
 
 
 def test_to_erasure_coding_and_back(cluster, tmp_path):
-    """Data, snapshots and attributes stay, the snapshots still share their blocks, and a backup goes on."""
+    """Data, snapshots and attributes stay, the snapshots still share their blocks, and backups keep working."""
     vdi(cluster, "create", "-z", 20, "a", "8M")
     vdi(cluster, "write", "a", input=DATA)
     vdi(cluster, "setattr", "a", "owner", "alice")

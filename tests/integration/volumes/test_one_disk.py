@@ -1,11 +1,11 @@
-"""Everybody at once on a few volumes: NBD clients at each sheep, clients that keep the inode themselves, and dog.
+"""Many clients at once on a few volumes: NBD clients at each sheep, clients that keep the inode themselves, and dog.
 
 Whatever is read must be explained by some order of what was written and acknowledged; a snapshot holds what the volume
-held while it was made; after a deletion or a rollback nobody who had the volume open reaches the next one of its name;
-and every tag that was acknowledged is there.
+held while it was made; after a deletion or a rollback no client that had the volume open reaches the next one of its
+name; and every tag that was acknowledged is there.
 
     SHEEPDOG_ONE_DISK=seed,seconds pytest tests/integration/volumes/test_one_disk.py
-    ./check --soak 60 -k everybody
+    ./check --soak 60 tests/integration/volumes/test_one_disk.py
 
 runs another, or a longer one, or many with fresh seeds. Threads decide the order, so a seed repeats the choices, not
 the whole.
@@ -44,8 +44,8 @@ class Life:
     """A volume from its creation, or a rollback, to its end."""
 
     guest: Guest  # stands for all clients
-    ending: bool = False  # somebody is deleting it: errors are right
-    ended: int = 0  # it is gone: whoever gets an answer for it reaches something else
+    ending: bool = False  # it is being deleted, so errors are expected
+    ended: int = 0  # when it was gone: a later answer for it comes from another volume
 
 
 class Everybody:
@@ -58,7 +58,7 @@ class Everybody:
         self.lives = {name: self.new_life() for name in NAMES}
         self.tags: dict[str, list[str]] = {name: [] for name in NAMES}
         self.values = iter(range(1, 1 << 60))
-        self.doors = {name: threading.Lock() for name in NAMES}  # nobody opens a name while it gets another volume
+        self.doors = {name: threading.Lock() for name in NAMES}  # no opens while a name gets another volume
         self.failures: list[BaseException] = []
         self.done = {"nbd": 0, "classic": 0, "dog": 0}
 
@@ -177,7 +177,7 @@ class Everybody:
             life.guest.check(0, self.image(name, tag, node), began, ended)
 
     def renew(self, name: str, node: int, *, back: bool) -> None:
-        """The volume is deleted and made anew, or goes back to a snapshot, whoever has it open."""
+        """Deletes and recreates the volume, or rolls it back to a snapshot, even while clients have it open."""
         with self.doors[name]:
             life = self.lives[name]
             life.ending = True

@@ -38,7 +38,7 @@ NODES = range(3)
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    """Three nodes, 2 copies or strips 2:1, objects of 1 MiB; shared by the tests, each with names of its own."""
+    """Three nodes, 2 replicas or 2:1 shards, objects of 1 MiB; shared by the tests, each with names of its own."""
     cluster = start_cluster(3, copies=2)
     cluster.format("-z", "20")
     return cluster
@@ -121,8 +121,10 @@ def test_two_clients_of_one_sheep_keep_their_tags(cluster: SheepCluster, own: bo
 
 @pytest.mark.slow
 def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:
-    """A client with its vdi open writes four pieces per round; a snapshot taken after each round by another
-    process holds exactly the rounds before it, and the client goes on without reopening."""
+    """A client writes four pieces per round, and another process takes a snapshot after each round.
+
+    Each snapshot holds exactly the rounds before it, and the client continues without reopening the volume.
+    """
     cluster.dog("vdi", "create", "live", "4M")
     content = bytearray(4 * MiB)
     states = {}

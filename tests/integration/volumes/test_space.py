@@ -1,4 +1,4 @@
-"""Space that nobody needs any more comes back: what deleted volumes and snapshots leave, and what guests discard."""
+"""Unused space is reclaimed: what deleted volumes and snapshots leave, and what guests discard."""
 
 from __future__ import annotations
 

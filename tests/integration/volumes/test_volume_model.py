@@ -100,7 +100,7 @@ class VolumeMachine(RuleBasedStateMachine):
         if thing is not None:
             self.lent.add(thing)
             if not any(other.objects.get(index) == thing for other in self.everything() if other is not modelled):
-                self.lent.discard(thing)  # nobody has it any more; made again, it is new
+                self.lent.discard(thing)  # unreferenced; if it is created again, it is a new object
 
     def own(self, modelled: Modelled, index: int) -> None:
         """The volume has an object of its own there."""
@@ -306,7 +306,7 @@ class VolumeMachine(RuleBasedStateMachine):
                     assert seen[oid][: len(part)] == part, f"{what}, object {oid:016x}"
 
     def compare_disks(self) -> None:
-        """Exactly the objects that somebody can see are stored, and ledgers only of those that were shared by more."""
+        """Exactly the referenced objects are stored, and ledgers only for those that were shared."""
         live = {thing for modelled in self.everything() for thing in modelled.objects.values()}
         wait_stored(self.cluster, {self.oid(thing): self.cluster.shards for thing in live})
         ledgers = {ledger_oid(self.oid(thing)): self.cluster.shards for thing in live & self.lent}
@@ -330,7 +330,7 @@ class VolumeMachine(RuleBasedStateMachine):
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    """Three nodes with NBD, 2 copies or strips 2:1, objects of 1 MiB."""
+    """Three nodes with NBD, 2 replicas or 2:1 shards, objects of 1 MiB."""
     cluster = start_cluster(NODES, copies=2, nbd=True)
     cluster.format("-z", "20")
     return cluster

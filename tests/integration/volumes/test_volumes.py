@@ -40,7 +40,7 @@ NODES = range(3)
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    """Three nodes, 2 copies or strips 2:1, objects of 1 MiB; shared by the tests, each with names of its own."""
+    """Three nodes, 2 replicas or 2:1 shards, objects of 1 MiB; shared by the tests, each with names of its own."""
     cluster = start_cluster(3, copies=2)
     cluster.format("-z", "20")
     return cluster
@@ -312,8 +312,10 @@ TOP, NEIGHBOUR = "n29542d8", "nbf9715"
 
 @pytest.mark.slow
 def test_numbers(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """Vids are the hash of the name or the next free one, and wrap from the top to 1; snapshot ids go
-    on counting; rows are sorted by vid; deleting across the wrap works, and a deleted vid is not taken again."""
+    """A vid is the hash of the name or the next free one, and wraps from the top to 1.
+
+    Snapshot ids keep counting, rows are sorted by vid, deleting across the wrap works, and a deleted vid is not reused.
+    """
     cluster = fresh_cluster(1)
     cluster.format("-z", "20")
     top, neighbour = TOP, NEIGHBOUR
