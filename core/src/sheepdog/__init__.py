@@ -1,3 +1,3 @@
 """Sheepdog, a distributed block store for virtual machines."""
 
-__version__ = "1.3.0"  # of every distribution of the checkout; tools/version.py changes all
+__version__ = "1.3.0"  # shared by all distributions of the checkout; tools/version.py changes it

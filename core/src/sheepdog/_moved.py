@@ -36,7 +36,7 @@ class _OldPaths:
             raise ModuleNotFoundError(advice, name=error.name) from None
 
     def get_code(self, name: str) -> CodeType:
-        """What ``python -m`` runs for an old path."""
+        """Returns the code that ``python -m`` runs for an old path."""
         source = f"import runpy; runpy.run_module({self._new_paths[name]!r}, run_name='__main__', alter_sys=True)"
         return compile(source, name, "exec")
 

@@ -1,11 +1,11 @@
 """Everything a plugin may import.
 
 A plugin imports this module and nothing else of Sheepdog, except ``sheepdog.client.management`` and, in its tests,
-``sheepdog.testing``. What is not here is core's own business and may change in any release; what is here changes only
-with ``API_VERSION``: a new minor number adds something, a new major number breaks something.
+``sheepdog.testing``. Everything else is internal to core and may change in any release. The names here change only with
+``API_VERSION``: a new minor number adds something, a new major number breaks something.
 
-Importing this module is cheap: no event loop, no pluggy, no third-party library. A plugin that needs those imports
-them itself, late if a command line could do without.
+Importing this module is cheap: no event loop, no pluggy, no third-party library. A plugin that needs those imports them
+itself, lazily if a command line does not need them.
 
 See docs/plugins.md for a plugin from the first line to its conformance tests.
 """
@@ -204,7 +204,7 @@ if TYPE_CHECKING:
 API_VERSION = (1, 4)
 """(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
-# Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.
+# These building blocks import an event loop and other libraries, so they are loaded on first use.
 _LATE = {
     "DirectFiles": "sheepdog.toolkit.filestore.direct",
     "file_io": "sheepdog.toolkit.filestore.direct",

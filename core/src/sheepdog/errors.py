@@ -1,19 +1,19 @@
 """Every error that crosses a module boundary.
 
-Each class knows the result code that the wire carries for it, the exit code of the command line and whether trying the
-same thing again can help. Callers decide by class, never by message::
+Each class defines its result code on the wire, its exit code on the command line, and whether a retry can help. Callers
+decide by class, never by message::
 
     SheepdogError
     ├── ConfigError                 what the operator asked for cannot be done
     │   └── PluginError
-    │       ├── PluginMissing       nothing installed under that name
+    │       ├── PluginMissing       nothing is installed under that name
     │       ├── PluginAmbiguous     two distributions claim the name
     │       ├── PluginBroken        installed, but its import fails (a library is missing)
-    │       └── PluginIncompatible  made for another plugin API
-    ├── ProtocolError               bytes that no correct peer sends; costs the connection
+    │       └── PluginIncompatible  written for another plugin API
+    ├── ProtocolError               malformed data from a peer; its connection is closed
     ├── ClusterError                the cluster driver
     │   ├── ClusterUnavailable      the coordination service does not answer
-    │   ├── SessionLost             the others have seen, or will see, our Left
+    │   ├── SessionLost             the other members have seen, or will see, this node's Left
     │   ├── JoinRefused
     │   └── PayloadTooLarge
     ├── StoreError                  the object store
@@ -27,11 +27,11 @@ same thing again can help. Callers decide by class, never by message::
     │   ├── InvalidParameters, VdiNotFound, TagNotFound, VdiExists, VdiLocked, ReadOnlyObject, Halted, KeyMissing
     │   ├── Throttled               an I/O limit has held it for too long
     │   └── NotAttached             a VdiLocked: the volume is restricted to other hosts
-    └── TransportError              a connection cannot be made or broke
-        └── NotTrusted              somebody answers, and cannot prove to be who he should be
+    └── TransportError              a connection cannot be made, or it broke
+        └── NotTrusted              the peer answers, but cannot prove the required identity
 
-Result codes are those of the wire protocol (docs/reference/wire-protocol.md#result-codes); they are repeated here as
-plain numbers because this module stands below ``sheepdog.wire``. A test keeps the two in step.
+The result codes are those of the wire protocol (docs/reference/wire-protocol.md#result-codes). They are repeated here
+as plain numbers because this module is in a layer below ``sheepdog.wire``. A test checks that the two agree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The access policy of a sheep, which all of its listeners share.
 
-The sheep changes the policy while it runs. A listener with TLS hands it to each ``TlsChannel``, which refuses a revoked
-certificate and ends the connection when its certificate is revoked later.
+The sheep changes the policy while it runs. A listener with TLS passes it to each ``TlsChannel``, which refuses a
+revoked certificate and ends the connection when its certificate is revoked later.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class AccessPolicy:
         self.certificate_files: dict[tuple[str, str, str], None] = {}
         """The paths of certificate, key and authorities of each listener, which a rotation of the authority renews."""
         self.sockets_only = False
-        """No TCP connection is trusted for where it comes from (``--local-access socket``)."""
+        """Whether TCP connections from the local host are no longer trusted (``--local-access socket``)."""
         self.socket_path = ""
         """Where NBD is served in place of a TCP port that ``sockets_only`` closes; empty if another process does it."""
         self.socket_group = ""

@@ -1,12 +1,12 @@
 """The cluster driver contract (async).
 
-A driver gives membership and one totally ordered broadcast, nothing more; core derives admission, epochs, exclusive
+A driver provides only membership and one totally ordered broadcast. Core derives admission, epochs and cluster-wide
 locks from them.
 
-Ordering, the same for all members: everybody sees the same ``Joined``, ``Left``, ``Delivered`` and ``Updated`` in the
-same order. A member's first event is its own ``Joined``. A sender receives its own broadcasts. Nothing from a node
-follows its ``Left``. A dead member's ``Left`` appears within ``ClusterDriver.detection_s``. There is exactly one
-``Left`` per death, and a node that comes back under the same identity is seen to leave before it is seen to join again.
+All members see the same ``Joined``, ``Left``, ``Delivered`` and ``Updated`` events in the same order. A member's first
+event is its own ``Joined``. A sender receives its own broadcasts. No event from a node follows its ``Left``. A failed
+member's ``Left`` appears within ``ClusterDriver.detection_s``. There is exactly one ``Left`` for each failure. If a
+node returns under the same identity, the members see it leave before they see it join again.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class ClusterDriver(ABC):
     """Whether members share a secret, and the driver implements ``rotate_secret`` (since API 1.2)."""
 
     def rotate_secret(self, step: str, secret: str) -> None:
-        """One step towards a new secret, which survives a restart (since API 1.2). Called from a worker thread.
+        """Takes one step towards a new secret, and stores it durably (since API 1.2). Called from a worker thread.
 
         Every member takes a step before any member takes the next one. Repeating a step changes nothing.
 
@@ -174,18 +174,18 @@ class ClusterDriver(ABC):
         raise ConfigError(f"the cluster driver {self.name} has no built-in voters; restore the quorum of its service")
 
     async def restore_quorum(self, me: Node, server: str) -> None:
-        """At the next ``join``, ``server`` is the only voter, because most are lost for good (since API 1.3).
+        """Makes ``server`` the only voter at the next ``join``, because the majority is lost (since API 1.3).
 
-        The node with that address gives up the former voters, and every other node looks for it.
+        The node with that address drops the former voters, and every other node connects to it.
 
         :raises ConfigError: as ``servers``, or the address is invalid.
         """
         await self.servers(me)
 
     async def vote(self, me: Node) -> None:
-        """Keeps this node's built-in server voting until cancelled, while the node is no member (since API 1.4).
+        """Keeps this node's built-in server voting until cancelled, while the node is not a member (since API 1.4).
 
-        It returns at once if the node has no vote, or cannot give it.
+        It returns at once if the node has no vote, or cannot vote.
         """
 
     def suggest_hosts(self, hosts: Sequence[str]) -> None:

@@ -20,16 +20,16 @@ from typing import (
 
 from sheepdog.errors import ProtocolError
 
-Answer: TypeAlias = dict[str, Any]  # Any: what CBOR carries, as in what follows
+Answer: TypeAlias = dict[str, Any]  # Any: any value that CBOR can encode, here and below
 U32: TypeAlias = Annotated[int, 1 << 32]
 
-_KEYS = {"disk_class": "class", "pass_kind": "pass", "size_bytes": "bytes"}  # that cannot be Python names
+_KEYS = {"disk_class": "class", "pass_kind": "pass", "size_bytes": "bytes"}  # for keys that cannot be field names
 _WORDS = {int: "an unsigned integer", float: "a number", bytes: "a byte string", str: "a string"}
 
 
 @dataclass_transform(kw_only_default=True)
 class _Fields:
-    """Holds only the fields that were given. It is no dataclass, because each of those slows the start of ``dog``."""
+    """Holds only the given fields. It is not a dataclass, because each of those slows the start of ``dog``."""
 
     def __init__(self, **fields: Any) -> None:
         assert all(hasattr(self, name) for name in fields), f"{type(self).__name__} lacks one of {sorted(fields)}"
@@ -49,11 +49,11 @@ class Command(_Fields):
     do: ClassVar[str]
     """The name on the wire."""
     room: ClassVar[int] = 4096
-    """The most bytes that the answer can have."""
+    """The maximum size of the answer in bytes."""
     query: ClassVar[bool] = False
-    """It changes nothing, so the audit log omits it."""
+    """Whether the command changes nothing, so that the audit log omits it."""
     any_status: ClassVar[bool] = False
-    """A node also answers while the cluster is unformatted, or waits for members."""
+    """Whether a node also answers while the cluster is unformatted, or waits for members."""
 
     scope: Any = None
     """The volumes to which a tenant's command is restricted."""
@@ -67,7 +67,7 @@ class Command(_Fields):
 
     @classmethod
     def unpack(cls, fields: Mapping[str, Any]) -> Self:
-        """Skips the keys of later releases.
+        """Builds the command from a received map, and ignores the keys of later releases.
 
         :raises ProtocolError: a field has another type.
         """

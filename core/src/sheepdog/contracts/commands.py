@@ -11,7 +11,8 @@ T = TypeVar("T")
 
 
 class CommandChannel:
-    """Carries the commands of ``Management`` to a sheep. This base class refuses all; core passes a working subclass.
+    """Carries the commands of ``Management`` to a sheep. This base class refuses every command; core passes a working
+    subclass.
 
     A plugin only hands it to ``sheepdog.client.management.Management``. The commands are not part of the API.
     """

@@ -1,7 +1,7 @@
 """The front end contract (async): serves volumes by another protocol inside a sheep.
 
-A front end gets the in-process volume API, never the wire. It listens through the transport that it is handed, so its
-data path can be callbacks as core's own is.
+A front end gets the in-process volume API, not the wire protocol. It listens through the transport that core gives it,
+so its data path can use callbacks, as core's does.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sheepdog.contracts.services import Services, Volumes
 from sheepdog.contracts.traces import Trace, nothing_traced
 from sheepdog.errors import ConfigError
 
-if TYPE_CHECKING:  # anyio takes 50 ms to import, and most that import this module do not run a loop
+if TYPE_CHECKING:  # anyio takes 50 ms to import, and most importers of this module run no event loop
     from anyio.abc import TaskStatus
 
 
@@ -72,7 +72,7 @@ class FrontEnd(ABC):
         ``task_status.started(addresses)`` is called once it listens.
 
         :raises TransportError: the address cannot be bound.
-        :raises ConfigError: the options make no sense (also from the constructor).
+        :raises ConfigError: the options are invalid (also from the constructor).
         """
 
     def serve_outside(self, context: OutsideContext) -> None:

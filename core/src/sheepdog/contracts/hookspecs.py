@@ -1,14 +1,14 @@
-"""Hook specifications: what a plugin may say to core, and what core announces to observers.
+"""The specifications of the hooks that core calls on plugins and observers.
 
-A plugin is a module. It states ``SHEEPDOG_API = (major, minor)`` and marks its functions with ``hookimpl``; the names
-and arguments of those functions are the ones below. An implementation may leave out arguments that it does not need,
-so a specification can gain an argument without breaking anybody.
+A plugin is a Python module. It declares ``SHEEPDOG_API = (major, minor)`` and marks its functions with ``hookimpl``.
+Those functions have the names and arguments that are specified below. An implementation may omit arguments that it does
+not need, so a specification can gain an argument without breaking existing plugins.
 
-``sheepdog_<noun>`` makes something and is called on exactly one plugin, the chosen one. ``sheepdog_<past tense>``
-announces something to every observer (entry point group ``sheepdog.observer``). Announcements are made on the event
-loop: an observer returns quickly, and what it raises is logged and forgotten.
+``sheepdog_<noun>`` creates an object, and core calls it only on the selected plugin. ``sheepdog_<past tense>``
+announces an event to every observer (entry point group ``sheepdog.observer``). Core makes announcements on the event
+loop, so an observer must return quickly. Its exceptions are logged and otherwise ignored.
 
-The two markers leave the same attributes on a function as pluggy's own; writing them here keeps the 35 ms import of
+The two decorators set the same attributes on a function as pluggy's do. Defining them here keeps the 35 ms import of
 pluggy out of ``sheepdog.api``.
 """
 
@@ -45,7 +45,7 @@ def _hookspec(function: F) -> F:
     return function
 
 
-# ---- makers: called on the chosen plugin alone
+# ---- factories: called only on the selected plugin
 
 
 @_hookspec

@@ -47,7 +47,7 @@ class HostPath(Protocol):
         """
 
     def close(self) -> None:
-        """Abandons the volume of the last activation, and gives up the path. Repeating it is harmless."""
+        """Abandons the volume of the last activation, and releases the path. Repeating it is harmless."""
 
 
 class HostPaths(Protocol):
@@ -83,7 +83,7 @@ class HostPaths(Protocol):
     async def offers(self, host: str, remote: Address, local: Address) -> Sequence[Offer]:
         """The volumes of ``volumes_of``, each on a few nodes. Other nodes accept the host too (since API 1.3).
 
-        :param remote: with ``local``, the addresses of the host's channel. They tell which node is on the same host.
+        :param remote: with ``local``, the addresses of the host's channel. They show which node is on the same host.
         """
 
     async def revision(self, host: str) -> object:

@@ -1,9 +1,9 @@
-"""Hypervolumes as front ends see them: large tables of blocks that appear and vanish one by one.
+"""Hypervolumes as front ends see them: large tables of blocks that are created and removed one by one.
 
-A hypervolume has room for 2^32 blocks of 4 MiB. A front end that keeps many things of its own in the cluster (objects
-of HTTP, files) names each block by its number and needs no map for that: a block exists or it does not. The map, which
-says which blocks there are, is what other programs and the deletion of the volume go by. It is changed by one sheep at
-a time, which *holds* the volume for that; the right to do so moves to whoever asks for it.
+A hypervolume has room for 2^32 blocks of 4 MiB. A front end that stores many items in the cluster, such as HTTP objects
+or files, addresses each block by its number. It needs no block map for that, because a block either exists or does not.
+Other programs and the deletion of the volume rely on the map to find the blocks. Only the node that holds the volume's
+lock may change the map, and the lock moves to any node that asks for it.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ class HeldMap(Protocol):
     """Changes whenever another node may have held the lock meanwhile."""
 
     def blocks(self, first: int = 0, last: int = BLOCKS_MAX) -> Sequence[int]:
-        """Numbers of all blocks that the map names, ``first`` <= number < ``last``, ascending."""
+        """The numbers of the blocks in the map with ``first`` <= number < ``last``, in ascending order."""
 
     def has(self, block: int) -> bool:
-        """Whether the map names the block."""
+        """Whether the block is in the map."""
 
     async def add(self, blocks: Collection[int]) -> None:
         """Adds these blocks to the map, whether or not they exist yet.
@@ -61,8 +61,7 @@ class Hypervolume(Protocol):
         """Whether it was deleted. Every node knows that before the deletion returns."""
 
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
-        """Reads ``length`` bytes of the block, atomically with respect to ``create``. Returns ``None`` if it is
-        missing.
+        """Reads ``length`` bytes, atomically with respect to ``create``. Returns ``None`` if the block is missing.
 
         :param still: the caller guarantees that the block does not change meanwhile, which allows a faster read.
         :raises SheepdogError: it cannot be read now.

@@ -1,4 +1,4 @@
-"""A whole shard that arrives in pieces (``ObjectStore.receive``)."""
+"""Receives a whole shard in chunks (``ObjectStore.receive``)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Incoming(ABC):
 
 
 class _Creates(Protocol):
-    """What is needed of an ``ObjectStore`` to gather pieces for it."""
+    """The part of ``ObjectStore`` that ``Gathered`` needs."""
 
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool

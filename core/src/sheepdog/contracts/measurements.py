@@ -1,7 +1,7 @@
-"""What a sheep counts and measures of itself, for front ends that show it: a page with the load, or Prometheus.
+"""The metrics of a node, for front ends that show them on a web page or export them to Prometheus.
 
-Everything is about one sheep. What has several sheep in it (how much the cluster serves, whether a member is silent) is
-for whoever reads several.
+All metrics describe a single node. The reader combines those of several nodes, for example to get the load of the
+cluster or to find a member that does not answer.
 """
 
 from __future__ import annotations
@@ -170,5 +170,5 @@ calls it when it starts.
 
 
 async def nothing_measured() -> Measurements:
-    """Where there is no sheep, as in tests."""
+    """Returns empty metrics. It is the default where there is no node, as in tests."""
     return Measurements()

@@ -1,11 +1,11 @@
-"""What front ends may order of volumes: the everyday commands of ``dog vdi``.
+"""The management commands that front ends may run on volumes: the everyday commands of ``dog vdi``.
 
-Everything is done to the present state, under the cluster-wide lock: two orders at once are two orders one
-after the other, and the second is refused where it does not fit any more. An order that was cancelled may have been
-carried out. Refusals are ``RequestError`` or what is named below, and say why in the words of dog.
+Each command acts on the current state under the cluster-wide lock. Concurrent commands therefore run one after the
+other, and the second is refused if it is no longer valid. A cancelled command may still have been executed. A refusal
+is a ``RequestError`` or one of the errors named below, with the same message as in ``dog``.
 
-Names and tags are text; bytes that are no UTF-8 are surrogate escapes, as in ``VolumeInfo``. A snapshot is named by its
-tag, or by its number.
+Names and tags are text. Bytes that are not UTF-8 become surrogate escapes, as in ``VolumeInfo``. A snapshot is
+identified by its tag or by its number.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sheepdog.errors import ClusterUnavailable
 
 
 class Orders:
-    """Runs management commands on volumes. This base class refuses all; core passes a working subclass."""
+    """Runs management commands on volumes. This base class refuses them all; core passes a working subclass."""
 
     async def create(self, name: str, size_bytes: int, *, copies: str = "") -> VolumeInfo:
         """Creates an empty volume.

@@ -1,8 +1,8 @@
-"""What a front end works with that is a process of its own, outside of every sheep (blocking).
+"""The interfaces for a front end that runs as a separate process, outside any sheep (blocking).
 
-Such a process survives the sheep that it talks to: requests that were under way are sent again through the next one.
-Any number of threads may use everything here at once. Whatever asks the cluster raises ``SheepdogError`` as the volumes
-inside a sheep do, and ``TransportError`` when no sheep answered for ``patience_s``.
+Such a process outlives the sheep that it is connected to, and resends its requests in flight through the next one.
+Everything here is thread-safe. Calls to the cluster raise ``SheepdogError`` as they do inside a sheep, and
+``TransportError`` if no sheep has answered for ``patience_s``.
 """
 
 from __future__ import annotations

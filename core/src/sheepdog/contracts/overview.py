@@ -1,4 +1,4 @@
-"""How the cluster is, for front ends that show it: members, disks, recovery, epochs, and what is wrong in words."""
+"""The state of the cluster, for front ends that show it: members, disks, recovery, epochs and problems."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class MemberState:
     """Address and port, as dog writes them."""
     zone: int
     gateway: bool = False
-    """It stores nothing."""
+    """Whether it is a gateway-only node, which stores nothing."""
     answers: bool = False
     serving: bool = False
     version: str = ""
@@ -28,7 +28,7 @@ class MemberState:
     loads: Mapping[str, Load] = field(default_factory=dict)
     """``Measurements.loads`` of that node; empty if it runs an older release."""
     label: str = ""
-    """What people call it: the name of its host if that is known and unique, otherwise ``name`` (since API 1.3)."""
+    """Its display name: the name of its host if that is known and unique, otherwise ``name`` (since API 1.3)."""
     zone_label: str = ""
     """The host whose default zone it is in, or else the number of its zone (since API 1.3)."""
 
@@ -103,10 +103,10 @@ class ClusterState:
     absent: tuple[AbsentNode, ...] = ()
     """The nodes that left during the last 256 epochs, or that the cluster waits for (since API 1.2)."""
     census: Census = field(default_factory=Census)
-    """How many of the referenced objects have all their shards, without the single volumes (since API 1.3)."""
+    """How many of the referenced objects have all their shards, without details per volume (since API 1.3)."""
 
     def findings(self) -> list[tuple[int, str, tuple[str, ...], str]]:
-        """The problems as people read them: severity, text, the texts of its consequences, advice (since API 1.4)."""
+        """Each problem for display: its severity, its text, its consequences and the advice (since API 1.4)."""
         return list(outline(self.problems))
 
 

@@ -1,12 +1,12 @@
 """The redundancy contract (sync, pure): no I/O, no clock, no state.
 
-A scheme says how an object becomes shards and how shards become the object again. Offsets and lengths are bytes of the
-object unless a name says ``shard``.
+A scheme defines how an object is split into shards, and how it is assembled from them. Offsets and lengths are bytes of
+the object unless a name says ``shard``.
 
-A *policy* is the byte stored in inodes. 0 means whole copies. Otherwise its upper half is half the number of data
-strips, which are 2, 4, 8 or 16, and its lower half the number of parity strips, 1 to 15: ``-c 4:1`` makes 0x21. Several
-plugins may know a byte and mean other strips by it; ``dog vdi create --redundancy NAME`` chooses one, once for each
-byte, and the cluster has it on record.
+A *policy* is the byte stored in inodes. 0 means replication. Otherwise its upper four bits are half the number of data
+shards (2, 4, 8 or 16), and its lower four bits are the number of parity shards (1 to 15), so ``-c 4:1`` gives 0x21.
+Several plugins may accept the same byte and produce different shards for it. ``dog vdi create --redundancy NAME``
+selects one plugin, once for each byte, and the cluster records the choice.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 class ShardRange(NamedTuple):
     """A range of one shard's file."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     offset_bytes: int
     length_bytes: int
 
@@ -29,7 +29,7 @@ class ShardRange(NamedTuple):
 class ShardWrite(NamedTuple):
     """Bytes for one shard's file. ``data`` may be shared between shards."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     offset_bytes: int
     data: Buffer
 
@@ -132,5 +132,5 @@ class RedundancyFactory(ABC):
         """The scheme for a policy byte. Cached by core.
 
         :param shards: nr_copies of the volume; must fit the policy.
-        :raises ConfigError: policy and shards that the data model forbids.
+        :raises ConfigError: the data model forbids this combination of policy and shards.
         """

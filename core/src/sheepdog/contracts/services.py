@@ -14,9 +14,9 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 T = TypeVar("T")
 
 Done: TypeAlias = Callable[[Exception | None, Any], None]  # Any: a buffer, or a result of the operation's own
-"""``done(error, data)``: ``error`` is None on success, ``data`` what was read and None for everything else.
+"""``done(error, data)``: ``error`` is None on success. ``data`` is the result of a read, and otherwise None.
 
-Called on the loop; never raises.
+It is called on the event loop, and must not raise.
 """
 
 
@@ -24,7 +24,7 @@ class Clock(Protocol):
     """The source of time. It is passed in, so that a simulation can control it."""
 
     def monotonic(self) -> float:
-        """Seconds that never run backwards."""
+        """A time in seconds that never decreases."""
 
     def time(self) -> float:
         """Seconds since 1970."""

@@ -20,7 +20,7 @@ class Trust(IntEnum):
     DOUBTFUL = 1
     """It may be outdated."""
     UNCHECKED = 2
-    """It has no checksum, and nothing speaks against it."""
+    """It has no checksum, and there is no sign of damage."""
     VERIFIED = 3
     """It matches its checksum."""
 
@@ -30,15 +30,15 @@ class ShardContent(NamedTuple):
 
     data: bytearray
     trust: bytearray
-    """For each block."""
+    """The ``Trust`` of each block."""
 
     @classmethod
     def zeros(cls, length: int, trust: Trust) -> ShardContent:
-        """So many zeros, all with the same trust."""
+        """Returns ``length`` zeros whose blocks all have this trust."""
         return cls(bytearray(length), bytearray([trust]) * ((length + 4095) >> 12))
 
     def limit(self, trust: Trust, first: int = 0, end: int | None = None) -> None:
-        """These blocks are trusted no further than that."""
+        """Lowers the trust of these blocks to at most ``trust``."""
         self.trust[first:end] = bytes(min(one, trust) for one in self.trust[first:end])
 
     def read_file(self, path: str, start: int, first: int, end: int) -> None:
@@ -63,18 +63,18 @@ class ShardVersion(NamedTuple):
     stale: int | None = None
     """The epoch of a stale version."""
     superseded: bool = False
-    """It comes from an index that the node has given up."""
+    """Whether it comes from an index that the node has discarded."""
     staged: int | None = None
     """For content that is not live and belongs to an exchange, its number as in ``Staged``."""
     checksums: Callable[[], bytes | None] | None = None
-    """Reads its record, if the store has ``ChecksumRecords``."""
+    """Reads its checksum record, if the store implements ``ChecksumRecords``."""
 
 
 class StoppedDisk(ABC):
     """The shards that a store has left on one disk. Reading them changes nothing there."""
 
     problems: list[str]
-    """The damage that shows without reading the data, in sentences. Complete after ``versions``."""
+    """Sentences about the damage that is visible without reading the data. Complete after ``versions``."""
 
     @abstractmethod
     def versions(self) -> Iterator[tuple[ShardKey, ShardVersion]]:

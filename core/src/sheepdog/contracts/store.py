@@ -1,8 +1,8 @@
 """The object store contract (sync).
 
-Core calls a store from the event loop for what the page cache can answer, and from worker threads for the rest.
-The caller runs one mutator per key at a time; different keys run concurrently. Buffers are lent: copy what must outlive
-the call. A store keeps no file of an object open between calls.
+Core calls a store from the event loop for what the page cache can answer, and from worker threads for the rest. The
+caller runs one mutator per key at a time; different keys run concurrently. A buffer is valid only during the call, so
+the store copies what it needs longer. A store keeps no file of an object open between calls.
 """
 
 from __future__ import annotations
@@ -224,7 +224,7 @@ class ObjectStore(ABC):
         """Every live shard, in ascending order of (oid, index)."""
 
     def inode_keys(self) -> Iterator[ShardKey]:
-        """Those of ``keys`` that are inodes (since API 1.3). Each start asks, so a store with an index overrides it."""
+        """The keys of the live inodes (since API 1.3). A store with an index overrides it, as each start calls it."""
         return (key for key in self.keys() if is_inode(key.oid) and not index_of(key.oid))
 
     @abstractmethod
@@ -360,14 +360,14 @@ class ObjectStore(ABC):
         raise StoreError("this store cannot drain a disk")
 
     def uses_disk(self, path: str) -> bool:
-        """Whether any live shard or stale version is on the disk. If not, what has left it is durable elsewhere."""
+        """Whether any live shard or stale version is on the disk. If not, the moved ones are durable elsewhere."""
         return True
 
     def reweigh(self) -> Usage:
         """Measures and records the weights again, and returns the new usage."""
         return self.usage()
 
-    # ---- thin shards, and blocks that shards share; ``Incoming.take`` is where a store can start to share them
+    # ---- thin shards and shared blocks; a store can share blocks in ``Incoming.take``
 
     def reserved(self, key: ShardKey, *, epoch: int | None = None) -> bool:
         """Whether the live shard, or its stale version of ``epoch``, has space for blocks that were never written.
@@ -399,7 +399,7 @@ class ObjectStore(ABC):
                 used = sum(length for _, length in self.extents(key))
                 yield Allocation(key, used, used)
 
-    # ---- whole contents that take each other's place
+    # ---- atomic replacement of a shard's whole content
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
         """Prepares ``data`` as the new whole content of the live shard, without changing the shard.

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Lineage(Protocol):
-    """How the volumes of a cluster are related. Any thread may ask."""
+    """How the volumes of a cluster are related. Thread-safe."""
 
     def placement_oid(self, oid: int) -> int:
         """The id by which the object is placed. It is the same for an object and its successors."""
@@ -33,7 +33,7 @@ class BlockChecksums(Protocol):
     """The checksums that core keeps for each block of 4 KiB. The value 0 means unknown."""
 
     def of_version(self, key: ShardKey, epoch: int | None) -> array[int] | None:
-        """Those of the live shard, or of the stale version of ``epoch``. Takes no lock, so they may be outdated."""
+        """The checksums of the live shard, or of its stale version of ``epoch``. Takes no lock, so may be outdated."""
 
     def of_blocks(self, blocks: memoryview) -> array[int]:
         """Computes the checksums of whole blocks."""
@@ -71,8 +71,8 @@ class ChecksumRecords(ObjectStore):
     """A store that keeps core's checksums of each idle shard, so that the node needs no file for them.
 
     A record is opaque, and has a checksum of its own. It belongs to one version of a shard: ``retire``, ``revive`` and
-    ``relocate`` take it along, and a shard that is created or removed has none. Core drops it, and flushes that, before
-    it changes the shard. The store may lose a record at any time, but must never return one that was dropped.
+    ``relocate`` preserve it, and a shard that is created or removed has none. Core durably drops the record before it
+    changes the shard. The store may lose a record at any time, but must never return one that was dropped.
     """
 
     @abstractmethod
@@ -85,15 +85,15 @@ class ChecksumRecords(ObjectStore):
 
     @abstractmethod
     def save_checksums(self, key: ShardKey, epoch: int | None, record: bytes) -> bool:
-        """The record survives the process. False if there is no such version, or no place for its record."""
+        """Saves the record so that it survives the process. Returns False if there is no such version or no space."""
 
     def save_many_checksums(self, records: Mapping[ShardKey, bytes]) -> set[ShardKey]:
-        """Returns those of the live shards whose records it has saved. A store may use one transaction."""
+        """Saves records of live shards, and returns the keys of those it saved. A store may use one transaction."""
         return {key for key, record in records.items() if self.save_checksums(key, None, record)}
 
     @abstractmethod
     def drop_checksums(self, key: ShardKey, epoch: int | None) -> None:
-        """The version has no record, also after the end of the process."""
+        """Removes the record of that version. The removal survives the process."""
 
     def drop_many_checksums(self, keys: Sequence[ShardKey]) -> None:
         """As ``drop_checksums`` for live shards. A store may use one transaction."""
@@ -102,14 +102,14 @@ class ChecksumRecords(ObjectStore):
 
     @abstractmethod
     def flush_checksums(self, *, saved: bool = False) -> None:
-        """No dropped record returns after a power loss. Cheap if none was dropped.
+        """Makes all earlier drops of records durable. Cheap if none was dropped.
 
-        :param saved: the saved records survive it too.
+        :param saved: also make the saved records durable.
         """
 
 
 class NewShard(NamedTuple):
-    """A sparse shard with zeros between its ``pieces``. Those are (offset, data), and begin at multiples of 4 KiB."""
+    """A sparse shard with zeros between its ``pieces``, which are (offset, data) at multiples of 4 KiB."""
 
     key: ShardKey
     size_bytes: int
@@ -126,16 +126,17 @@ class ShardBatches(ChecksumRecords):
         On return, and also after ``StoreFull``, all that exist are as durable as ``StoreOptions.durable`` says. A crash
         leaves each shard either missing, or whole and with its record.
 
-        :param records: for those of the shards that get one.
-        :raises StoreFull: there is no place for a shard or its record. Others may have been created.
+        :param records: the checksum records of the shards that have one.
+        :raises StoreFull: there is no space for a shard or its record. Others may have been created.
         """
 
     @abstractmethod
     def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[tuple[NewShard, bytes] | None]:
         """Yields the content and the record of each of at most 256 live shards, or ``None`` to leave one out.
 
-        It leaves out at least those that have no record, are ``reserved``, or store more than ``bytes_max``. A record
-        is one that the shard has had since the call. The content may be of any moment, so core verifies it.
+        It leaves out at least those that have no record, are ``reserved``, or store more than ``bytes_max``. Each
+        record was current at some time since the call began. The content may be from another moment, so core verifies
+        it.
         """
 
 
@@ -143,7 +144,7 @@ class Damage(NamedTuple):
     """Damage on one disk that is not repaired yet.
 
     :param lost: how many replicas and shards are known to be lost. A damaged index may have had more.
-    :param kept: the files that the store has kept aside.
+    :param kept: the damaged files that the store has preserved.
     """
 
     disk: str
@@ -172,11 +173,11 @@ class Integrity(ABC):
     @property
     @abstractmethod
     def untidy(self) -> bool:
-        """Whether all damage on a disk has been dealt with, so that ``release([])`` would free what is left."""
+        """Whether all damage on a disk is resolved, so that ``release([])`` would free the remaining files."""
 
     @abstractmethod
     def verify(self, *, again: bool) -> None:
-        """Reads all metadata, and raises the alarm of each damaged disk.
+        """Reads all metadata, and marks each damaged disk as ``alarmed``.
 
         :param again: also reads what has been verified since the start.
         """

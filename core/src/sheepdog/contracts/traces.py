@@ -1,4 +1,4 @@
-"""What becomes of single requests, for front ends that hand it to a system for traces."""
+"""Traces of single requests, for front ends that export them to a tracing system."""
 
 from __future__ import annotations
 
@@ -47,4 +47,4 @@ front end that called it receives spans.
 
 
 def nothing_traced(every: int, told: Told | None) -> None:
-    """Where there is no sheep, as in tests."""
+    """Traces nothing. It is the default where there is no node, as in tests."""

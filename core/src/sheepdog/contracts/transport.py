@@ -1,8 +1,8 @@
 """The transport contract: callbacks in, buffers out.
 
-A transport moves bytes between two processes and knows nothing of frames. The receiver (core's codec) hands out the
-buffer that the next bytes land in, so a 4 MiB body is received where it is needed. Everything here is called on the
-event loop's thread; nothing here blocks.
+A transport moves bytes between two processes and knows nothing of frames. The receiver (core's codec) supplies the
+buffer for the next bytes, so a 4 MiB body is received where it is needed. Everything here is called on the event loop's
+thread; nothing here blocks.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Receiver(Protocol):
         """A writable, non-empty buffer for the next bytes. Valid until the next ``buffer_updated``."""
 
     def buffer_updated(self, count: int) -> None:
-        """``count`` (>= 1) bytes are in the buffer that ``get_buffer`` returned last. Never raises."""
+        """Reports ``count`` (>= 1) new bytes in the buffer that ``get_buffer`` returned last. Never raises."""
 
     def closed(self, error: Exception | None) -> None:
         """Reports the end of the connection. It is the last call, and is made once. ``None`` means a clean close."""
 
     def writable(self) -> None:
-        """A channel that was congested has drained below its low-water mark."""
+        """Reports that a congested channel has drained below its low-water mark."""
 
 
 class Channel(ABC):
@@ -48,9 +48,9 @@ class Channel(ABC):
 
     @abstractmethod
     def write(self, buffers: Sequence[Buffer]) -> None:
-        """Queue the buffers in order, as if joined. Never blocks, never raises; ignored after the end.
+        """Queues the buffers in order, as if concatenated. Never blocks or raises, and does nothing once closed.
 
-        The channel owns every buffer until it was sent: the caller must not change them any more.
+        The channel owns each buffer until it is sent, so the caller must not change them.
         """
 
     @property
@@ -68,11 +68,11 @@ class Channel(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """End after everything queued was sent. ``closed(None)`` follows later, not from inside this call."""
+        """Closes after all queued data is sent. ``closed(None)`` follows later, not from inside this call."""
 
     @abstractmethod
     def abort(self) -> None:
-        """End now; what is queued is lost. ``closed(...)`` follows later, not from inside this call."""
+        """Closes at once, and drops the queued data. ``closed(...)`` follows later, not from inside this call."""
 
     @property
     @abstractmethod
@@ -125,7 +125,7 @@ class Proof:
     :param certificate: the path of this node's certificate.
     :param due_s: when it should be renewed, in seconds since 1970.
     :param ends_s: when it expires.
-    :param needed: clients on other hosts must present a certificate.
+    :param needed: whether clients on other hosts must present a certificate.
     :param issuer: the name of the issuing authority (this and the following fields since API 1.2).
     :param key: the entry that would revoke it in a revocation list.
     :param authority: the path of the authority with which the node renews it; empty if it does not.

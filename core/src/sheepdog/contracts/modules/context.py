@@ -1,4 +1,4 @@
-"""The argument of the hook ``sheepdog_module``."""
+"""Defines ``ModuleContext``, the argument of the hook ``sheepdog_module``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ClusterView(Protocol):
     ring: Ring
     flags: ClusterFlag
     settings_complete: bool
-    """False after an outage, until the tables are in force."""
+    """False after an outage, until the replicated tables are known to be current."""
 
     @property
     def serving(self) -> bool:
@@ -54,11 +54,11 @@ class ClusterView(Protocol):
         """The disk class of a volume; empty for any."""
 
     def observe(self, changed: Callable[[], None], /) -> None:
-        """``changed()`` is called after each change of the status, the epoch or the members."""
+        """Calls ``changed()`` after each change of the status, the epoch or the members."""
 
 
 class ModuleContext(Protocol):
-    """What a module works with. Call ``table`` and the ``add_`` methods while the module is loaded."""
+    """The node's interface for a module. Call ``table`` and the ``add_`` methods while the module is being loaded."""
 
     services: Services
     state: ClusterView
@@ -70,28 +70,28 @@ class ModuleContext(Protocol):
     member: Member
 
     def table(self, name: str, kind: type[T]) -> Table[T]:
-        """A table of this module, whose records are dataclasses. A change of one wakes the jobs."""
+        """Returns a table of this module, whose records are dataclasses. Each change wakes the job runner."""
 
     def add_command(self, kind: type[C], handler: Callable[[C], Awaitable[Answer]], /) -> None:
-        """The node answers that management command with ``await handler(command)``. Tenants cannot send it.
+        """Makes the node answer that management command with ``await handler(command)``. Tenants cannot send it.
 
-        A ``SheepdogError`` of the handler is the command's refusal.
+        If the handler raises a ``SheepdogError``, the node refuses the command with it.
         """
 
     def add_findings(self, findings: Callable[[], Iterable[Finding]]) -> None:
-        """Each health report of this node has ``findings()``. Health shows equal ones of several nodes once."""
+        """Adds ``findings()`` to this node's health reports. Equal findings of several nodes are shown once."""
 
     def add_facts(self, facts: Callable[[], Awaitable[Answer]]) -> None:
-        """Each health report of this node has the keys of ``await facts()``."""
+        """Adds the keys of ``await facts()`` to this node's health reports."""
 
     async def require(self, feature: Feature, /) -> None:
-        """The feature is on. Refuses with NO_SUPPORT during an upgrade."""
+        """Ensures that the feature is enabled. Refuses with NO_SUPPORT during an upgrade."""
 
     def lock(self) -> AbstractAsyncContextManager[HeldLock]:
         """The cluster-wide lock, which every operation on volumes and hosts takes. It is not reentrant."""
 
     async def barrier(self) -> object:
-        """Every member has applied all changes that this node has seen."""
+        """Waits until every member has applied all changes that this node has seen."""
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Starts a task, which ends with the node at the latest. Its exception is only logged."""

@@ -15,7 +15,7 @@ from sheepdog.model.survey import Survey
 
 @dataclass(frozen=True, slots=True)
 class Awaited:
-    """A node whose data is not rebuilt while it is absent, until that time of the monotonic clock."""
+    """A node whose data recovery does not rebuild while it is absent, until ``until_s`` on the monotonic clock."""
 
     node: Node
     until_s: float
@@ -28,19 +28,19 @@ class Hosts(Protocol):
         """The newest record of each node that is a member, or ever was one."""
 
     def left_long_ago(self, node: NodeId) -> bool:
-        """Whether one of ``known_nodes`` was no member in any recent epoch."""
+        """Whether a node of ``known_nodes`` was not a member in any recent epoch."""
 
     async def count(self) -> None:
         """Takes the first census, which is slow. Call it before the cluster-wide lock is taken."""
 
     async def counted_survey(self) -> Survey:
-        """What the members say about themselves, with a fresh census. Refuses with AGAIN if that is not ready."""
+        """Collects the members' reports and a fresh census. Refuses with AGAIN if the census is not ready."""
 
     def check_unchanged(self, survey: Survey) -> None:
         """Refuses with AGAIN if the members have changed since the survey."""
 
     def redundancies(self, survey: Survey) -> list[RedundancyInUse]:
-        """Those of the objects in the survey's disk class, the widest first."""
+        """The redundancies of the objects in the survey's disk class, the widest first."""
 
     async def census_without(self, survey: Survey, gone: Collection[NodeId]) -> Census:
         """The survey's census as if these members had left."""
@@ -49,13 +49,13 @@ class Hosts(Protocol):
         """The nodes that may have data which no other node has."""
 
     async def check_room(self, survey: Survey, gone: Collection[NodeId], what: str) -> SpacePlan:
-        """Refuses with HALT unless the other members have the zones and the room to take over the data."""
+        """Refuses with HALT unless the other members have the zones and the space to take over the data."""
 
     async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
-        """Why some data might not be read or written without these members."""
+        """The reason why some data might be unreadable or unwritable without these members, or ``None``."""
 
     async def loss(self, survey: Survey, lost: Collection[NodeId]) -> str | None:
-        """Why some data may exist only on absent nodes."""
+        """The reason why some data may exist only on absent nodes, or ``None``."""
 
 
 class Member(Protocol):
@@ -67,7 +67,7 @@ class Member(Protocol):
 
     @property
     def clean_epoch(self) -> int:
-        """The last epoch in which all data was where it belongs."""
+        """The last epoch in which all nodes finished recovery."""
 
     @property
     def drains_disks(self) -> bool:
@@ -80,19 +80,19 @@ class Member(Protocol):
         """The present time according to each member that answers."""
 
     async def announce(self, record: Node, /) -> None:
-        """All members have this node's new record, which starts an epoch."""
+        """Sends this node's new record to all members, which starts an epoch."""
 
     async def replace_voter(self, old: str, new: str, /) -> object:
-        """The server at one Raft address has the vote of another."""
+        """Replaces the voter at the Raft address ``old`` with the one at ``new``."""
 
     def await_nodes(self, nodes: Sequence[Awaited], ended: str, /) -> None:
-        """Recovery waits for these nodes while they are absent, and no longer for the one named by ``ended``."""
+        """Makes recovery wait for these nodes while they are absent, and stop waiting for the node ``ended``."""
 
     def is_recovering(self) -> bool:
         """Whether recovery has work that does not wait for an absent node."""
 
     def recover(self) -> None:
-        """Recovery looks for misplaced shards again."""
+        """Makes recovery search for misplaced shards again."""
 
     def disks(self) -> Collection[str]:
         """The paths of the disks in use."""
@@ -101,10 +101,10 @@ class Member(Protocol):
         """The paths of the disks that were taken out because of an error."""
 
     async def drain_disk(self, path: str | None) -> None:
-        """Recovery moves the shards of that disk to the others. ``None`` ends that."""
+        """Makes recovery move the shards of that disk to the other disks. ``None`` ends the drain."""
 
     async def uses_disk(self, path: str) -> bool:
         """Whether a shard is left on the disk."""
 
     async def unplug(self, path: str) -> None:
-        """The node no longer uses the disk."""
+        """Stops using the disk."""

@@ -16,10 +16,10 @@ from sheepdog.model.settings import Change
 
 
 class Work(NamedTuple):
-    """A job that the state of the cluster asks for.
+    """A job that the state of the cluster requires.
 
     :param target: as in ``JobRecord``.
-    :param node: runs it; ``None`` stands for the oldest member.
+    :param node: the node that runs it; ``None`` stands for the oldest member.
     """
 
     id: str
@@ -30,14 +30,14 @@ class Work(NamedTuple):
 
 @dataclass(slots=True)
 class Progress:
-    """How far a job is on the node that runs it."""
+    """The progress of a job on the node that runs it."""
 
     done: int = 0
     total: int = 0
     running: bool = False
     obstacle: str = ""
-    since: float = 0.0  # of the obstacle, by the loop's clock
-    failures: int = 0  # steps in a row that met an obstacle
+    since: float = 0.0  # when the obstacle arose, by the event loop's clock
+    failures: int = 0  # consecutive steps that met an obstacle
     cancelled: bool = False  # by the operator
     scope: anyio.CancelScope | None = None
 
@@ -48,7 +48,7 @@ class Progress:
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
-        """The block ends early if the job is cancelled, or becomes another node's."""
+        """Ends the block early if the job is cancelled, or moves to another node."""
         with anyio.CancelScope() as self.scope:
             if self.cancelled:
                 self.scope.cancel()
@@ -64,27 +64,30 @@ class Kind:
 
     name: str
     at_once = 4
-    """Jobs that one node runs at the same time. With 0 there are no steps, because recovery does the work."""
+    """How many jobs one node runs at the same time. With 0 there are no steps, because recovery does the work."""
     pause_s_max = 4.0
-    """Between two attempts, while an obstacle lasts."""
+    """The longest pause between two attempts while an obstacle lasts."""
     look_s = 0.0
-    """Between two calls of ``look``; 0 for none."""
+    """The interval between two calls of ``look``; 0 if it is never called."""
     quiet = False
-    """There can be very many, so a job is listed and recorded only while it has trouble."""
+    """Whether a job is listed and recorded only while it has a problem, because there can be very many."""
     recurs = False
-    """Only the node that runs a job knows of it, and each run has the same id."""
+    """Whether each run has the same id, and is known only to the node that runs it."""
     postponable = False
-    """The work remains necessary, so cancelling a job only postpones it. A step stops when ``Jobs.is_postponed``."""
+    """Whether the work remains necessary, so that cancelling a job only postpones it.
+
+    A step then stops when ``Jobs.is_postponed``.
+    """
 
     async def look(self) -> None:
-        """Finds the work that time brings. Every member calls this."""
+        """Finds the work that has become due. The runner of every member calls this periodically."""
 
     def wanted(self) -> Iterable[Work]:
         """All jobs that have not finished."""
         return ()
 
     def find(self, number: str) -> Work | None:
-        """The one of ``wanted`` that has this id."""
+        """The job of ``wanted`` that has this id."""
         return next((work for work in self.wanted() if work.id == number), None)
 
     def parts(self, number: str) -> list[Work]:
@@ -92,14 +95,14 @@ class Kind:
         return [work] if (work := self.find(number)) else []
 
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
-        """Does some of the work, and can be repeated. The runner calls it while the job is wanted and has no outcome.
+        """Does part of the work, idempotently. The runner calls it while the job is wanted and has no outcome.
 
         :raises SheepdogError: an obstacle. The job waits and is tried again; any other exception makes it fail.
         """
         raise AssertionError(f"jobs of the kind '{self.name}' have no steps")
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:
-        """How a job has ended that is not wanted any more, if nothing has recorded that."""
+        """The outcome of a job that is no longer wanted, if none was recorded."""
         return Outcome(DONE)
 
     async def cancel(self, number: str) -> None:
@@ -129,10 +132,10 @@ class Jobs(Protocol):
         """What the cluster has recorded."""
 
     def add(self, kind: Kind) -> None:
-        """The runner runs the jobs of this kind. Call it while the module is loaded."""
+        """Makes the runner run the jobs of this kind. Call it while the module is being loaded."""
 
     def wake(self) -> None:
-        """The wanted jobs may have changed."""
+        """Notifies the runner that the wanted jobs may have changed."""
 
     def leads(self) -> bool:
         """Whether this node runs the jobs that name no node."""

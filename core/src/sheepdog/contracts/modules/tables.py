@@ -16,7 +16,7 @@ T = TypeVar("T", bound="DataclassInstance")
 
 
 class Tables(Protocol):
-    """Every member has all rows, and changes them in the same order. So a read never waits."""
+    """The replicated tables. Every member has all rows and changes them in the same order, so a read never waits."""
 
     def of(self, subject: str, /) -> Mapping[bytes, Setting]:
         """All rows of a subject, by name."""
@@ -25,7 +25,7 @@ class Tables(Protocol):
         """The text of one row."""
 
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
-        """``changed(name)`` is called when that row changes, and ``changed(None)`` when all may have."""
+        """Calls ``changed(name)`` when that row changes, and ``changed(None)`` when all rows may have changed."""
 
     def name_of(self, identity: str) -> bytes:
         """The name of the volume with that id; empty if there is none."""
@@ -34,24 +34,24 @@ class Tables(Protocol):
         """A setting of the volume in the trash that has this id."""
 
     async def complete(self) -> None:
-        """Waits until the rows are in force after an outage.
+        """Waits until the rows are known to be current after an outage.
 
         :raises ClusterUnavailable: that takes too long.
         """
 
     async def change(self, changes: Sequence[Change]) -> None:
-        """All changes are made and stored, or none is.
+        """Applies and stores the changes atomically.
 
         :raises RequestError: AGAIN, a row has another version than expected.
         :raises InvalidParameters: a text is too long, or there are too many.
         """
 
     async def change_even_if_full(self, changes: Sequence[Change]) -> None:
-        """As ``change``, but succeeds also if this node has no room for its own copy."""
+        """As ``change``, but succeeds also if this node has no space for its own copy."""
 
 
 class Table(Generic[T]):
-    """The records of one subject, by key. Each field of the dataclass has a default, whose type the field keeps."""
+    """The records of one subject, by key. Each field of the dataclass has a default, which determines its type."""
 
     def __init__(
         self,
@@ -61,9 +61,10 @@ class Table(Generic[T]):
         changed: Callable[[str | None], None] = lambda _: None,
         prefix: str = "",
     ) -> None:
-        """
-        :param changed: is called with the key of a record that has changed, or ``None`` when all may have.
-        :param prefix: begins the names of its rows, if several tables share the subject.
+        """Loads the records, and follows their changes.
+
+        :param changed: is called with the key of a record that has changed, or ``None`` when all may have changed.
+        :param prefix: the prefix of its row names, if several tables share the subject.
         """
         self._prefix = prefix.encode()
         self._settings = settings
@@ -81,7 +82,7 @@ class Table(Generic[T]):
     def change(self, key: str, record: T | None, *, unless_changed: bool = False) -> Change:
         """The change that stores the record, or removes it.
 
-        :param unless_changed: it is refused if another change of the record comes first.
+        :param unless_changed: the cluster refuses the change if another change of the record comes first.
         """
         name = self._prefix + key.encode()
         now = self._settings.of(self._subject).get(name)
@@ -108,7 +109,7 @@ class Table(Generic[T]):
         return key
 
     def _parse(self, text: str | None) -> T | None:
-        """Skips the fields of later releases, and a text that an older node has accepted from a client."""
+        """Ignores the fields of later releases, and invalid texts that an older node has accepted from a client."""
         try:
             found = json.loads(text or "")
             known = {name: type(value)(found[name]) for name, value in self._defaults.items() if name in found}

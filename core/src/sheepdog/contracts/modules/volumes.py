@@ -21,8 +21,12 @@ HeldLock: TypeAlias = Any  # Any: a module only passes it on
 
 
 class ListedVdi(NamedTuple):
-    """``own``, ``shared``: objects that it does not share with its ancestors, and those that it does; ``first``: the
-    volume whose the first object is, 0 if there is none. All are ``None`` if they were not counted."""
+    """A volume or snapshot in a listing. The last three fields are ``None`` if the objects were not counted.
+
+    :param own: the number of objects that it does not share with its ancestors.
+    :param shared: the number of objects that it shares with them.
+    :param first: the vid that owns its first object; 0 if there is none.
+    """
 
     vid: int
     header: InodeHeader
@@ -32,7 +36,7 @@ class ListedVdi(NamedTuple):
 
 
 class Sizes(NamedTuple):
-    """Of a volume or snapshot, in the bytes of guests.
+    """The space of a volume or snapshot in bytes, without redundancy.
 
     :param inherited: the part of its objects that other vids have created, from 0 to 1.
     :param exact: ``False`` if whole objects of a thin cluster are counted, as during a recovery.
@@ -57,14 +61,14 @@ class KnownVids(Protocol):
         """The volume and the snapshots that have this name."""
 
     def descends(self, vid: int, ancestor: int) -> bool:
-        """Whether the volume was made on top of ``ancestor``, or of a descendant."""
+        """Whether the volume descends from ``ancestor``, directly or indirectly."""
 
 
 class Catalog(Protocol):
-    """Finds, continues and deletes volumes. Every operation can raise ``SheepdogError``."""
+    """Finds, creates and deletes volumes. Every operation can raise ``SheepdogError``."""
 
     def orders(self, schedule: Schedule | None = None) -> Orders:
-        """The operations of front ends. Those for a tenant's schedule are limited to its scope and quota."""
+        """The management commands of front ends. With a tenant's schedule, its scope and quota apply."""
 
     def listed(self) -> Awaitable[Sequence[ListedVdi]]:
         """Every volume and snapshot. It reads all inodes."""
@@ -73,19 +77,19 @@ class Catalog(Protocol):
         """The answer of the command ``describe`` for the volume with that id."""
 
     async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
-        """The vid and header of a volume or snapshot. Do not call it with the lock.
+        """The vid and header of a volume or snapshot. Do not call it while holding the cluster-wide lock.
 
-        :param incomplete: also of a volume that is being filled.
+        :param incomplete: also find a volume that is being filled.
         """
 
     async def lookup(self, lock: HeldLock, name: bytes, tag: bytes = b"", snap_id: int = 0, /) -> LookupResult:
-        """What the name means, after all interrupted operations have been finished."""
+        """Finishes all interrupted operations, and then looks up the name."""
 
     async def header(self, vid: int) -> InodeHeader:
-        """The header of a vid. That of a deleted one is empty."""
+        """The inode header of a vid. It is empty if the vid is deleted."""
 
     async def stored_header(self, vid: int) -> InodeHeader:
-        """As ``header``, but that of a deleted vid has its snapshot id and its parent."""
+        """As ``header``, but the header of a deleted vid keeps its snapshot id and its parent."""
 
     async def guest_bytes(self, header: InodeHeader) -> int:
         """The size that a guest sees, which excludes a LUKS header."""
@@ -107,39 +111,39 @@ class Catalog(Protocol):
 
         :param found: the lookup of that name.
         :param working: the vid that has the name now, and becomes a snapshot.
-        :param unit_shift: of its stripe unit, if it is not to inherit that.
+        :param unit_shift: the shift of its stripe unit; ``None`` inherits it.
         """
 
     async def retire(self, lock: HeldLock, vid: int, name: bytes, target: bytes, time_s: int) -> None:
-        """The working volume is a snapshot of the name ``target``, with its former name as the tag. Can be repeated."""
+        """Turns the working volume into a snapshot of ``target``, with its former name as the tag. Idempotent."""
 
     async def delete(self, lock: HeldLock, found: LookupResult, /, *, heir: bool = False) -> None:
-        """The volume or snapshot is gone for good, and a job frees its objects.
+        """Deletes the volume or snapshot permanently. A job frees its objects.
 
         :param heir: another vid has its name by now, and keeps the settings.
         """
 
     def before_deletion(self, take: Callable[[HeldLock, LookupResult], Awaitable[bool]]) -> None:
-        """``take`` precedes each deletion that is not permanent, and returns True if it has kept the volume."""
+        """Calls ``take`` before each deletion that is not permanent. It returns True if it has kept the volume."""
 
     def before_lookup(self, subject: str, finish: Callable[[HeldLock], Awaitable[None]]) -> None:
-        """While the subject has rows, they record interrupted operations, and each lookup awaits ``finish`` first."""
+        """Makes each lookup await ``finish`` first while the subject has rows, which record interrupted operations."""
 
 
 class Placement(Protocol):
     """Changes how the objects of volumes are stored. Every operation can raise ``SheepdogError``."""
 
     async def sizes(self, vids: Sequence[int]) -> dict[int, Sizes]:
-        """What these volumes and snapshots store."""
+        """The space that these volumes and snapshots take."""
 
     async def plan(self, needed: float, disk_class: str, *, exact: bool = True) -> SpacePlan:
-        """How full the disks would be with so many more bytes. Refuses with HALT if a node would be crowded."""
+        """How full the disks would be with ``needed`` more bytes. Refuses with HALT if a node would be too full."""
 
     async def take_room(self, size_bytes: int, disk_class: str, /) -> None:
         """Accounts for a write of background work. Raises ``StoreFull`` if that has to wait."""
 
     async def bind(self, policy: int) -> object:
-        """Every member can read and write objects with that erasure policy."""
+        """Ensures that every member can read and write objects with that erasure policy."""
 
     def with_unit(self, wanted: CopyPolicy, /) -> CopyPolicy:
         """That redundancy with the stripe unit that a new volume would get."""
@@ -147,21 +151,21 @@ class Placement(Protocol):
     async def unshare(
         self, header: InodeHeader, own: Container[int], report: Callable[[int, int], Awaitable[None]]
     ) -> bool:
-        """Copies the objects of a working volume that belong to other vids than ``own``. Returns False if none does."""
+        """Copies the objects of a working volume whose owner is not in ``own``. Returns False if there are none."""
 
     def retain(self, tokens: Collection[str]) -> None:
-        """Only the moves with these tokens go on. This node removes what the others have staged."""
+        """Lets only the moves with these tokens continue, and removes what other moves have staged on this node."""
 
     async def recode(
         self, token: str, vids: Collection[int], wanted: CopyPolicy, report: Callable[[int, int], None], /
     ) -> bool:
-        """Brings read-only vids closer to a redundancy. Returns False if all have it, and recovery has finished."""
+        """Takes one step of converting read-only vids to ``wanted``. Returns False once they and recovery are done."""
 
     async def undo_raise(self, token: str, vids: Collection[int], wanted: CopyPolicy) -> None:
-        """Gives the vids fewer replicas at once, if recovery has not yet made those that a move has added."""
+        """Lowers the vids' number of replicas at once, if recovery has not yet created those that a move added."""
 
     async def record_all(self) -> None:
-        """The inodes of all recoded vids state their redundancy."""
+        """Writes the redundancy of each recoded vid to its inode."""
 
     async def cancel_class_move(self, name: bytes, vid: int, /) -> Answer | None:
-        """Undoes the volume's move to a disk class, if one is under way, and returns that job. Needs the lock."""
+        """Cancels the volume's move to a disk class, if any, and returns that job. Needs the cluster-wide lock."""
