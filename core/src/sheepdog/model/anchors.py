@@ -34,25 +34,25 @@ RECORD_END = _ORIGINS_OFFSET + _ORIGINS.size + 4
 
 
 def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
-    """Zeros if ``anchor`` is 0."""
+    """Packs the anchor's record, which is all zeros if ``anchor`` is 0."""
     return _RECORD.pack(anchor, zlib.crc32(_CHECKED.pack(ctime, vid, anchor)) if anchor else 0)
 
 
 def pack_class(ctime: int, vid: int, disk_class: str) -> bytes:
-    """What follows the anchor's record in a thin cluster. Zeros for no class."""
+    """Packs the disk class, which follows the anchor's record in a thin cluster. It is all zeros for no class."""
     name = disk_class.encode()
     return _CLASS.pack(name, zlib.crc32(_CHECKED.pack(ctime, vid, 0) + name) if name else 0)
 
 
 def recorded_class(inode: Buffer, ctime: int, vid: int) -> str:
-    """What the beginning of an inode says; empty if the volume was created in no class."""
+    """Reads the disk class from the beginning of an inode; empty if the volume was created without one."""
     record = bytes(inode[_CLASS_OFFSET:_SCHEME_OFFSET])
     name = record[:NAME_BYTES_MAX].rstrip(b"\0").decode("ascii", "ignore")
     return name if record == pack_class(ctime, vid, name) else ""
 
 
 def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int, unit_shift: int = 0) -> bytes:
-    """What follows the class's record. Zeros for a vid whose header has always said all of its redundancy."""
+    """Packs the redundancy, which follows the disk class. It is all zeros if the header alone describes it."""
     if not revision and not unit_shift:
         return bytes(_SCHEME.size)
     checked = _CHECKED.pack(ctime, vid, revision) + bytes([copies, policy, unit_shift][: 3 if unit_shift else 2])
@@ -60,34 +60,34 @@ def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int, u
 
 
 def recorded_scheme(inode: Buffer, ctime: int, vid: int) -> tuple[int, int, int, int] | None:
-    """The revision, copies, policy and shift of the stripe unit that the beginning of an inode states, if it does."""
+    """Reads the revision, copies, policy and stripe unit shift from the beginning of an inode, if it has them."""
     record = bytes(inode[_SCHEME_OFFSET:_ORIGINS_OFFSET]).ljust(_SCHEME.size, b"\0")
     scheme = _SCHEME.unpack(record)[:4]
     return scheme if any(record) and record == pack_scheme(ctime, vid, *scheme) else None
 
 
 def pack_origins(ctime: int, vid: int, origins: tuple[int, ...]) -> bytes:
-    """What follows the scheme's record. Zeros for a volume that is no clone."""
+    """Packs the origins, which follow the redundancy. They are all zeros for a volume that is not a clone."""
     packed = _ORIGINS.pack(*origins, *[0] * (ORIGINS_MAX - len(origins)))
     return packed + (zlib.crc32(_CHECKED.pack(ctime, vid, 0) + packed) if origins else 0).to_bytes(4, "little")
 
 
 def recorded_origins(inode: Buffer, ctime: int, vid: int) -> tuple[int, ...]:
-    """What the beginning of an inode says."""
+    """Reads the origins of a clone from the beginning of an inode."""
     record = bytes(inode[_ORIGINS_OFFSET:RECORD_END]).ljust(_ORIGINS.size, b"\0")
     origins = tuple(origin for origin in _ORIGINS.unpack_from(record) if 0 < origin <= VID_MASK)
     return origins if record == pack_origins(ctime, vid, origins) else ()
 
 
 def recorded_anchor(inode: Buffer, ctime: int, vid: int) -> int:
-    """What the beginning of an inode says; 0 if the volume is its own anchor."""
+    """Reads the anchor from the beginning of an inode; 0 if the volume is its own anchor."""
     record = bytes(inode[RECORD_OFFSET:_CLASS_OFFSET])
     anchor = int.from_bytes(record[:4], "little")
     return anchor if anchor <= VID_MASK and record == pack_record(ctime, vid, anchor) else 0
 
 
 def with_record(data: Buffer, offset: int, record: bytes) -> Buffer:
-    """``data``, which is for that offset of an inode, with the record wherever it covers the record's place."""
+    """Returns ``data``, which belongs at ``offset`` of an inode, with ``record`` patched in where the two overlap."""
     begin, end = max(offset, RECORD_OFFSET), min(offset + len(data), RECORD_OFFSET + len(record))
     part = record[begin - RECORD_OFFSET : end - RECORD_OFFSET]
     if begin >= end or data[begin - offset : end - offset] == part:

@@ -1,4 +1,4 @@
-"""Reads the arguments of calls that take several things."""
+"""Normalizes arguments that accept one item or several."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from sheepdog.model.nvme import checked_nqn, is_nqn
 from sheepdog.model.settings import TEXT_BYTES_MAX
 
 EXCLUSIVE, SHARED = "exclusive", "shared"
-HOSTS_MAX = 64  # so many IPv6 addresses fit into one setting
+HOSTS_MAX = 64  # this many IPv6 addresses fit into one setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +71,12 @@ class Attachments:
 
 @dataclass(frozen=True, slots=True)
 class TenantHosts:
-    """What a tenant has done to the attachments of a volume. Any difference from them is the operator's doing."""
+    """The changes that a tenant has made to a volume's attachments. The operator has made all others."""
 
     restricted: bool = False
     """Whether the tenant has made the first attachment."""
     hosts: tuple[str, ...] = ()
-    """Those that it has attached and not detached."""
+    """The hosts that the tenant has attached and not detached."""
 
     def pack(self) -> str:
         """Returns the text of the setting."""

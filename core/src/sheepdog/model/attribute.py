@@ -1,8 +1,8 @@
 """Attributes of a VDI: one small object per key, found by hash and linear probing.
 
 Layout and probing: docs/reference/data-model.md#attributes. The object's vid part is the hash of the VDI's *name*, its
-index the attribute id; ids go up from ``hashing.attribute_id`` until the slot with the same header, or an empty one, is
-met.
+index the attribute id; a search counts up from ``hashing.attribute_id`` until it finds the slot with the same header,
+or an empty one.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Attribute:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> Attribute:
-        """From a whole object, or as much of it as the value needs.
+        """Parses a whole object, or as much of it as contains the value.
 
         :raises ProtocolError: too short for the value that it announces, or the value is too long.
         """
@@ -75,11 +75,11 @@ class Attribute:
 
     @property
     def is_tombstone(self) -> bool:
-        """It was deleted; searches go on behind it."""
+        """Whether the attribute was deleted. A search continues past its slot."""
         return not self.name
 
     def same_slot(self, other: Attribute) -> bool:
-        """Both are about the same key of the same VDI or snapshot."""
+        """Whether both have the same key of the same VDI or snapshot."""
         return (self.name, self.tag, self.snap_id, self.key) == (other.name, other.tag, other.snap_id, other.key)
 
     @property

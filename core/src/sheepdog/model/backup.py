@@ -29,7 +29,7 @@ class BackupRecord:
     """The new content of a part of one data object.
 
     :param index: of the data object, below 2^32 - 1.
-    :param offset: bytes from the object's begin.
+    :param offset: in bytes from the start of the object.
     """
 
     index: int
@@ -53,7 +53,7 @@ def difference(old: Buffer, new: Buffer) -> tuple[int, int] | None:
 
 
 def _equal_bytes(left: memoryview, right: memoryview, *, from_end: bool) -> int:
-    """How many bytes are equal before the first difference (or behind the last), found by halving the range.
+    """How many bytes are equal before the first difference (or after the last), found by binary search.
 
     Invariant: everything in the first ``low`` bytes is equal, the first ``high`` bytes are not.
     """

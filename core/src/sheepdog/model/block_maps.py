@@ -1,4 +1,4 @@
-"""Reads which data objects a volume names, from its flat map or its B-tree. The caller does the reading."""
+"""Finds the data objects that a volume refers to, in its flat block map or B-tree. The caller does the I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sheepdog.model.inode import HEADER_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP
 class BlockMap(NamedTuple):
     header: InodeHeader
     objects: dict[int, int]
-    """The oid at each index that is no hole."""
+    """The oid at each index that is not a hole."""
 
 
 Reads: TypeAlias = Generator[tuple[int, int, int], Buffer, BlockMap]

@@ -4,10 +4,10 @@ Every node is a 4 MiB area: an 8-byte head, then entries in ascending order of i
 data object; an inner entry, only in a root of depth 2, names a leaf object and the highest index in it. Leaves are
 objects of their own, numbered by the inode's ``btree_counter``. See docs/reference/data-model.md#hypervolumes.
 
-Nothing here does I/O. ``lookup`` and ``insert`` are generators that yield the oid of a leaf that they must see and are
-sent its content; ``run`` drives one with a plain function. ``insert`` returns what is to be written, in this order:
-leaf objects, then the root, then the counter. So a crash in between leaves the old tree intact, at the price of leaf
-objects that nobody names.
+Nothing here does I/O. ``lookup`` and ``insert`` are generators that yield the oid of a leaf that they need and are sent
+its content; ``run`` drives one with a plain function. ``insert`` returns what is to be written, in this order: leaf
+objects, then the root, then the counter. So a crash in between leaves the old tree intact, at the price of unreferenced
+leaf objects.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class BtreeNode:
         return self._entry.iter_unpack(self.entries)
 
     def put(self, slot: int, index: int, value: int, *, replace: bool) -> BtreeNode:
-        """The node with an entry written over ``slot``, or put in before it."""
+        """The node with an entry written over ``slot``, or inserted before it."""
         size = self._entry.size
         at = slot * size
         rest = at + size if replace else at
@@ -121,7 +121,7 @@ class BtreeNode:
 
 
 def used_bytes_max(begin: Buffer) -> int:
-    """The most bytes that the head and the entries of a node take, by its first bytes."""
+    """An upper bound on the size of a node's head and entries, computed from its first bytes."""
     _, _, count = _HEAD.unpack(bytes(begin[: _HEAD.size]).ljust(_HEAD.size, b"\0"))
     return int(min(_HEAD.size + count * _INNER.size, NODE_BYTES))
 
@@ -133,7 +133,7 @@ def entry_offset(slot: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BtreeChange:
-    """What an insertion leads to.
+    """The writes that an insertion requires.
 
     Write the new ``leaves`` first, then ``counter`` and ``root``, and a leaf that existed before last.
     """
@@ -175,7 +175,7 @@ def insert(
     An owner of 0 clears an entry but keeps its place; clearing what was never allocated changes nothing.
 
     :param index: 0 <= index < 2^32.
-    :param vid: of the VDI; new leaves are numbered in its name.
+    :param vid: of the VDI; the oids of new leaves contain it.
     :param counter: the inode's ``btree_counter``.
     :param leaf_entries_max: at least 2; smaller than real ones in tests.
     :raises InvalidParameters: the index is out of range, or the root has no room for another leaf.
@@ -221,7 +221,7 @@ def insert(
 def _insert_at_depth_1(
     root: BtreeNode, index: int, owner: int, vid: int, counter: int, leaf_entries_max: int
 ) -> BtreeChange:
-    """The root is the only leaf; when it is full it becomes inner, over its two halves."""
+    """Inserts into a root that is the only leaf. A full root becomes an inner node above its two halves."""
     slot = root.find(index)
     known = slot < len(root) and root.index_at(slot) == index
     if not known and not owner:

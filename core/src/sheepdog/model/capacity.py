@@ -12,11 +12,11 @@ from sheepdog.model.node import Node, NodeId
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.ring import Ring, auto_vnodes
 
-FULL = 0.9  # of a node's disks; above this, health reports a lack of space
-CROWDED = 0.95  # of a disk; above this, moves and copies pause, so that guests get the rest
+FULL = 0.9  # fraction of a node's disks above which health reports a lack of space
+CROWDED = 0.95  # fraction of a disk above which moves and copies pause, to leave the rest to guests
 ARCS_MAX = 1 << 14  # a ring with more positions is sampled
-ROUNDS = 60  # of the search for weights
-SKEW_MAX = 16  # between the weights per byte of two nodes; small nodes keep enough vnodes
+ROUNDS = 60  # iterations of the search for weights
+SKEW_MAX = 16  # the largest ratio of two nodes' weights per byte, so that small nodes keep enough vnodes
 _CIRCLE = 1 << 64
 
 
@@ -42,26 +42,26 @@ class NodeCapacity:
 
     @property
     def used_bytes(self) -> int:
-        """On all its disks."""
+        """The used space of all its disks."""
         return sum(used for used, _ in self.disks.values())
 
     @property
     def size_bytes(self) -> int:
-        """Of all its disks."""
+        """The size of all its disks."""
         return sum(size for _, size in self.disks.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """The space of a cluster. Usable and available bytes are those of guests, with the default redundancy.
+    """The space of a cluster. Usable and available bytes count guest data, stored with the default redundancy.
 
-    :param usable_bytes: that the empty cluster could store before its first node is full.
-    :param available_bytes: that can still be written before the first node is full.
+    :param usable_bytes: what the empty cluster could store before its first node is full.
+    :param available_bytes: what can still be written before the first node is full.
     :param provisioned_bytes: the sizes of all volumes, without snapshots and hypervolumes.
     :param imbalance: how much fuller than the mean the ring makes the fullest node; 0.1 means a tenth.
     :param largest_zone: the nodes of the zone that has the most space, which is a host unless zones were named.
     :param rebuild_obstacle: why the other nodes could not rebuild its data if it were lost; empty if they could.
-    :param rebuild_fill: how full the fullest of them would be then, from 0; 0 if there are too few zones.
+    :param rebuild_fill: how full the fullest of them would be then, as a fraction; 0 if there are too few zones.
     :param silent: the nodes that did not answer, and are missing from all figures.
     :param classes: the same figures for the disks and the volumes of each disk class.
     :param objects: the census of the whole cluster; ``None`` if there is none, and in ``classes``.
@@ -98,12 +98,12 @@ class Capacity:
 
     @property
     def used_bytes(self) -> int:
-        """What all replicas and shards take on the disks."""
+        """The space that all replicas and shards take on the disks."""
         return sum(node.used_bytes for node in self.nodes)
 
     @property
     def fullest_disk(self) -> tuple[str, str, float]:
-        """Its node, its path, and how full it is, from 0 to 1."""
+        """The node, the path and the fill level (from 0 to 1) of the fullest disk."""
         disks = ((node.name, *disk) for node in self.nodes for disk in node.disks.items())
         fills = ((name, path, used / max(size, 1)) for name, path, (used, size) in disks)
         return max(fills, key=lambda disk: disk[2], default=("", "", 0.0))
@@ -128,8 +128,8 @@ class Balance:
     """The result of a search for better weights.
 
     :param before: the ``Capacity.imbalance`` of the weights that the cluster had.
-    :param after: that of the new weights; the same if none are worth moving data.
-    :param changed: the cluster has the new weights, and is moving data.
+    :param after: the imbalance of the new weights; equal to ``before`` if no gain is worth moving data.
+    :param changed: whether the cluster has the new weights, and is moving data.
     """
 
     before: float
@@ -154,7 +154,7 @@ class SpacePlan:
 
 
 def headroom(size: int, free: int) -> int:
-    """The bytes that a disk can take before it is crowded. The figure is negative if it is already."""
+    """The bytes that a disk can take before it reaches ``CROWDED``; negative if it is already fuller."""
     return free - int(size * (1 - CROWDED))
 
 
@@ -208,7 +208,7 @@ def balanced_weights(nodes: Sequence[Node], sizes: Mapping[NodeId, int], width: 
         spread = shares(ring, width)
         if len(spread) == len(nodes) and (found := imbalance(spread, sizes)) < best:
             best, best_weights = found, whole
-        step = 1 - number / ROUNDS  # smaller and smaller, because one vnode more or less is a jump
+        step = 1 - number / ROUNDS  # the steps shrink, because a single vnode changes a share abruptly
         per_byte = {
             node: weight / sizes[node] * (sizes[node] / total / spread[node] if node in spread else 2) ** step
             for node, weight in weights.items()
@@ -221,11 +221,11 @@ def balanced_weights(nodes: Sequence[Node], sizes: Mapping[NodeId, int], width: 
 
 
 def _parts(redundancy: str) -> tuple[int, int]:
-    """How many shards hold a guest's data once, and how many are stored."""
+    """The number of data shards and the number of all stored shards."""
     first, _, parity = redundancy.partition(":")
     return (int(first), int(first) + int(parity)) if parity else (1, int(first))
 
 
 def stretch(redundancy: CopyPolicy, zones: int) -> float:
-    """The stored bytes for each byte of a guest."""
+    """The bytes stored for each byte of guest data."""
     return min(redundancy.copies, max(zones, 1)) / redundancy.data

@@ -56,14 +56,14 @@ class VolumeCensus:
 
     @property
     def label(self) -> str:
-        """Names it in a message."""
+        """Its name for messages."""
         name = self.name or f"vid {self.vid:x}"
         return f"{name} (in the trash)" if self.trashed else f"{name}@{self.snapshot}" if self.snapshot else name
 
 
 @dataclass(frozen=True, slots=True)
 class Affected:
-    """The volumes and snapshots that something concerns."""
+    """The volumes and snapshots that a finding affects."""
 
     count: int = 0
     labels: Sequence[str] = ()
@@ -87,7 +87,7 @@ class RedundancyInUse:
 
     @property
     def shards_to_read(self) -> int:
-        """So many replicas or shards suffice to read an object."""
+        """The number of replicas or shards that suffice to read an object."""
         return data_strips(self.policy)
 
     @property
@@ -101,12 +101,12 @@ class Census:
     """What the members store, compared with what the volumes and snapshots refer to."""
 
     state: Literal["counted", "counting", "unsupported"] = "counting"
-    """Only with ``counted`` do the other fields say anything. ``unsupported``: a member runs an older release."""
+    """The other fields are valid only with ``counted``. ``unsupported`` means that a member runs an older release."""
     reason: str = ""
     """Why there is no count."""
     epoch: int = 0
     objects: ObjectCounts = ObjectCounts()
-    """Of the whole cluster. An object that several volumes share counts once."""
+    """The counts for the whole cluster. An object that several volumes share counts once."""
     affected: Mapping[str, Affected] = field(default_factory=dict)
     """By ``misplaced``, ``degraded`` and ``unreadable``, the volumes and snapshots that have such objects."""
     redundancies: Sequence[RedundancyInUse] = ()

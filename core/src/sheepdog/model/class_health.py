@@ -17,12 +17,15 @@ def move_id(epoch: int) -> str:
 
 
 def move_text(volume: bytes, disk_class: str) -> str:
-    """What the job of a move is called."""
+    """The description of a move's job."""
     return f"move of {volume.decode(errors='replace')} to class {disk_class or ANY}"
 
 
 def unfinished_moves(answers: Answers) -> dict[str, str]:
-    """The id and the text of each. A move has finished when any member knows that its epoch or a later one is clean."""
+    """The description of each unfinished move, by id.
+
+    A move has finished when any member knows that its epoch or a later one is clean.
+    """
     clean_epoch = max((health["recovery"].get("clean_epoch", 0) for health in answers.values()), default=0)
     moves = sorted({tuple(move) for health in answers.values() for move in health.get("moves", ())})
     return {move_id(epoch): move_text(volume, name) for epoch, volume, name in moves if epoch > clean_epoch}

@@ -30,7 +30,7 @@ assert _CONFIG.size == CONFIG_BYTES
 
 
 class ClusterStatus(IntEnum):
-    """What a cluster is doing; the numbers are those of cluster_info."""
+    """The status of a cluster, with the numbers of cluster_info."""
 
     OK = 1
     WAIT = 2
@@ -54,12 +54,12 @@ NO_FLAGS = ClusterFlag(0)
 
 
 def mode_flag(mode: VnodeMode) -> ClusterFlag:
-    """How the flags of a cluster say what its vnodes belong to."""
+    """The cluster flag for a vnode mode."""
     return ClusterFlag.DISK_MODE if mode is VnodeMode.DISK else NO_FLAGS
 
 
 def mode_of_flags(flags: int) -> VnodeMode:
-    """What the vnodes belong to, by the flags of a cluster."""
+    """The vnode mode that the flags of a cluster specify."""
     return VnodeMode.DISK if flags & ClusterFlag.DISK_MODE else VnodeMode.NODE
 
 
@@ -85,7 +85,7 @@ def pack_store_name(name: str) -> bytes:
 
 
 def unpack_store_name(raw: bytes) -> str:
-    """The text before the first NUL; bytes that are not ASCII show as ``?``, which no store is called."""
+    """The text before the first NUL; bytes that are not ASCII become ``?``, which occurs in no store's name."""
     return raw.split(b"\0", 1)[0].decode("ascii", "replace").replace("\ufffd", "?")
 
 
@@ -94,7 +94,7 @@ class ClusterInfo:
     """A node's knowledge of the cluster. ``nodes`` are the members of ``epoch``; ``flags`` decide their layout.
 
     :param ctime: identity of the cluster, 0 before it was formatted.
-    :param status: a ``ClusterStatus``; a number from elsewhere is kept as it came.
+    :param status: a ``ClusterStatus``; an unknown number is kept unchanged.
     """
 
     proto_ver: int = 0x0A
@@ -135,7 +135,7 @@ class ClusterInfo:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> ClusterInfo:
-        """From a whole or a shortened structure.
+        """Parses a whole or a shortened structure.
 
         :raises ProtocolError: shorter than the head and the records it announces, or an impossible count.
         """
@@ -197,7 +197,7 @@ class DiskConfig:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> DiskConfig:
-        """From the file's content.
+        """Parses the file's content.
 
         :raises ConfigError: not 40 bytes, or another format version; the store cannot be used as it is.
         """

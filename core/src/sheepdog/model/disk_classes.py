@@ -1,7 +1,7 @@
 """Disk classes: their names, and what an epoch records about them (docs/move.md).
 
-A volume is created in a class, and its inode records that for good, like its anchor. Everything about classes that can
-change is a part of the epoch: which nodes have disks of a class, and which volumes were moved to another one. So
+A volume is created in a class, and its inode records that permanently, like its anchor. Everything about classes that
+can change is a part of the epoch: which nodes have disks of a class, and which volumes were moved to another one. So
 recovery knows where an object belonged in every past epoch, and a move is as safe as a change of members.
 """
 
@@ -17,8 +17,8 @@ from sheepdog.errors import InvalidParameters, ProtocolError
 
 ANY = "any"  # how operators spell the absence of a class, which is the empty name in the code
 NAME_BYTES_MAX = 16
-CLASSES_MAX = 16  # in use at once
-MOVED_MAX = 4000  # every epoch lists them, and has to fit into the greeting of a node
+CLASSES_MAX = 16  # in use at the same time
+MOVED_MAX = 4000  # every epoch lists the moved volumes, and must fit into a node's greeting
 
 _NAME = re.compile(rf"[a-z0-9][a-z0-9_-]{{0,{NAME_BYTES_MAX - 1}}}", re.ASCII)
 _MOVE = Struct("<II")  # anchor, epoch
@@ -39,7 +39,7 @@ def class_name(text: str) -> str:
 
 
 class Move(NamedTuple):
-    """The class that a volume was moved to, and the epoch that began with that."""
+    """The class that a volume was moved to, and the epoch that the move started."""
 
     disk_class: str
     epoch: int
@@ -50,8 +50,8 @@ class ClassMap:
     """The classes of one epoch. It is empty in a cluster that uses none.
 
     :param sizes: class -> ``address:port`` -> the bytes of that node's disks. It lists only the classes that volumes
-        use, and keeps absent nodes, so that a node which returns has its place at once.
-    :param moved: by anchor.
+        use, and keeps absent nodes, so that a node which returns gets its ring positions back at once.
+    :param moved: the moves, by anchor.
     """
 
     sizes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Who votes in a Raft cluster, and who should. Asks nobody."""
+"""Computes which members of a Raft cluster should be voters. It does no I/O."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-VOTERS_MAX = 5  # each change of the membership waits for most of them
+VOTERS_MAX = 5  # each membership change waits for a majority of the voters
 
 
 @dataclass(frozen=True, slots=True)
 class Electorate:
-    """Who votes, and who could.
+    """The current voters, and the members that could become voters.
 
-    :param voters: by their Raft addresses, as the members know them.
-    :param living: Raft addresses of all members, sorted.
-    :param zones: of the members, by their Raft addresses. Without them, zones play no part.
+    :param voters: their Raft addresses, as the members know them.
+    :param living: the Raft addresses of all members, sorted.
+    :param zones: the zones of the members, by Raft address. If it is empty, zones are ignored.
     """
 
     voters: tuple[str, ...]
@@ -23,10 +23,11 @@ class Electorate:
     zones: Mapping[str, int] = field(default_factory=dict, hash=False)
 
     def next_change(self) -> tuple[str | None, str] | None:
-        """The voter to replace, or None to add one, and the member that takes its place; None if all is well.
+        """The voter to replace, or None to add one, and the member that takes its place; None if nothing is to change.
 
-        If that member votes already, the other voter is only removed. A voter that is no member is lost, or comes back
-        and follows. The changes end with an odd number of voters, spread so that no zone holds the quorum if possible.
+        If that member votes already, the other voter is only removed. A voter that is not a member counts as lost, and
+        is a follower if it returns. The changes end with an odd number of voters, spread so that no zone holds the
+        quorum if possible.
         """
         others = [address for address in self.living if address not in self.voters]
         if lost := [voter for voter in self.voters if voter not in self.living]:
@@ -42,7 +43,7 @@ class Electorate:
         return (None, others[0]) if len(self.voters) < wanted else None
 
     def _spread(self) -> list[str]:
-        """As many voters as can be chosen so that each zone has a minority, the present ones first. May be none."""
+        """The most voters with which no zone has a majority, preferring the current ones. May be empty."""
         for count in range(VOTERS_MAX, 1, -2):
             chosen, taken = [], Counter[int]()
             for address in dict.fromkeys([*self.voters, *self.living]):
@@ -55,11 +56,11 @@ class Electorate:
 
     @property
     def decisive_zone(self) -> int | None:
-        """A zone without which the other voters are no majority."""
+        """A zone without which the other voters have no majority."""
         votes = Counter(self.zones[voter] for voter in self.voters if voter in self.zones)
         return next((zone for zone, count in votes.most_common(1) if 2 * count >= len(self.voters)), None)
 
     @property
     def losses(self) -> int:
-        """So many hosts can fail at once, and the others go on."""
+        """The number of hosts that can fail at once while the others keep the quorum."""
         return (len(self.voters) - 1) // 2

@@ -1,4 +1,4 @@
-"""Epochs: the counter of membership configurations and the log of who was a member in each.
+"""Epochs: the counter of membership configurations and the log of each one's members.
 
 One file per epoch holds the node records and the time it was written; STAT_CLUSTER shows the same as a list of entries
 with a 48-byte head. How long a record is depends on what vnodes belong to (``VnodeMode``). Layouts:
@@ -20,7 +20,7 @@ Buffer = bytes | bytearray | memoryview
 
 EPOCH_LOG_HEAD_BYTES = 48
 _TIME = Struct("<q")
-_CLASSES_END = Struct("<I8s")  # the length of the class map before it, and a mark that is no time
+_CLASSES_END = Struct("<I8s")  # the length of the preceding class map, and a marker that is not a valid time
 _CLASSES_MARK = b"classmap"
 # ctime, time, epoch, nr_nodes, disable_recovery, nr_copies, copy_policy, flags, store
 _HEAD = Struct("<QQIIBBB3xH16s")
@@ -28,12 +28,12 @@ assert _HEAD.size == EPOCH_LOG_HEAD_BYTES
 
 
 def epoch_before(one: int, other: int) -> bool:
-    """``one`` is older than ``other``; the 32-bit counter may have wrapped in between."""
+    """Whether ``one`` is older than ``other``. The 32-bit counter may have wrapped in between."""
     return (one - other) & 0x80000000 != 0
 
 
 def epoch_after(one: int, other: int) -> bool:
-    """``one`` is newer than ``other``."""
+    """Whether ``one`` is newer than ``other``."""
     return epoch_before(other, one)
 
 
@@ -63,7 +63,7 @@ class EpochRecord:
 
     @classmethod
     def unpack(cls, buffer: Buffer, mode: VnodeMode = VnodeMode.NODE) -> EpochRecord:
-        """From a file or a GET_EPOCH reply.
+        """Parses a file or a GET_EPOCH reply.
 
         :raises ProtocolError: the length does not fit whole records and a time.
         """
@@ -75,7 +75,7 @@ class EpochRecord:
 
 
 def split_classes(record: bytes) -> tuple[bytes, ClassMap]:
-    """A packed ``EpochRecord`` without its disk classes, and those.
+    """Splits a packed ``EpochRecord`` into the part before its disk classes, and the classes.
 
     :raises ProtocolError: they are malformed.
     """
@@ -149,7 +149,7 @@ class EpochLogEntry:
 
 
 def epoch_entry_bytes(node_slots: int, mode: VnodeMode = VnodeMode.NODE) -> int:
-    """Length of an entry with room for so many nodes."""
+    """The length of an entry with ``node_slots`` node records."""
     return EPOCH_LOG_HEAD_BYTES + node_slots * mode.record_bytes
 
 
@@ -161,7 +161,7 @@ def pack_epoch_log(entries: Iterable[EpochLogEntry], node_slots: int, mode: Vnod
 def unpack_epoch_log(buffer: Buffer, node_slots: int, mode: VnodeMode = VnodeMode.NODE) -> tuple[EpochLogEntry, ...]:
     """All entries of a STAT_CLUSTER reply.
 
-    :raises ProtocolError: the length is no multiple of an entry's, or an entry announces more than its slots.
+    :raises ProtocolError: the length is not a multiple of an entry's, or an entry announces more than its slots.
     """
     stride = epoch_entry_bytes(node_slots, mode)
     if len(buffer) % stride:

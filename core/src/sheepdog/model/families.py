@@ -1,11 +1,12 @@
-"""Volumes by number, and who descends from whom.
+"""The volume states by vid, with an index of their descendants.
 
-A child names its parent, so a table of volumes is a forest. Here each parent knows its children as well, and how many
-lines below it lead to a living volume; so whether a deleted volume has living descendants is one look-up, however many
-volumes there are. The count of a volume changes that of its parent only between 0 and 1, which keeps changes cheap too:
-a line of snapshots is walked when its last living volume goes, not for each change.
+Each volume names its parent, so the volumes form a forest. This index also stores each volume's children, and how many
+of their subtrees contain a living (not deleted) volume. Finding out whether a deleted volume has living descendants
+thus takes one lookup, however many volumes there are. A volume's count affects its parent's only when it changes
+between 0 and 1, which keeps updates cheap too: a chain of snapshots is walked only when its last living volume is
+deleted.
 
-A parent that nobody knows is kept in mind: what descends from it may descend from any volume.
+The index also tracks unknown parents, because their descendants may descend from any volume.
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ class Families:
 
     def __init__(self) -> None:
         self.states: dict[int, VdiState] = {}
-        self._children: dict[int, int | set[int]] = {}  # the only child, as most have one at the most, or all of them
-        self._lines: dict[int, int] = {}  # children with somebody alive in their line, and 1 for a living volume itself
-        self._strangers: set[int] = set()  # unknown parents of lines with a living volume
+        self._children: dict[int, int | set[int]] = {}  # a single child (the usual case), or a set
+        self._lines: dict[int, int] = {}  # children with a living volume in their subtree, plus 1 if it is living
+        self._strangers: set[int] = set()  # unknown parents that have a living descendant
         self._names: NameIndex | None = None
 
     @property
     def names(self) -> NameIndex:
-        """It is built at its first use: sorting once is much cheaper than inserting each state of a starting node."""
+        """The name index. It is built on first use, because sorting once is much cheaper than inserting each state."""
         if self._names is None:
             self._names = NameIndex(self.states.values())
         return self._names
 
     def put(self, state: VdiState) -> None:
-        """``state`` replaces what was known of its volume."""
+        """Adds or replaces the state of a volume."""
         vid = state.vid
         known = self.states.get(vid)
         if known is not None and known.parent_vid != state.parent_vid:
@@ -57,7 +58,7 @@ class Families:
             self._count(vid, -1 if state.deleted else 1)
 
     def pop(self, vid: int) -> None:
-        """Nothing is known of the volume; its children keep its number."""
+        """Removes the state of a volume. Its children keep its vid as their parent."""
         state = self.states.get(vid)
         if state is None:
             return
@@ -74,7 +75,7 @@ class Families:
                 self._count(state.parent_vid, -1)
 
     def clear(self) -> None:
-        """No volume is known."""
+        """Removes all states."""
         for content in (self.states, self._children, self._lines, self._strangers):
             content.clear()
         self._names = None
@@ -97,13 +98,13 @@ class Families:
         return found
 
     def may_live_on(self, vid: int) -> bool:
-        """Whether the volume or what descends from it is alive; also if that cannot be ruled out."""
+        """Whether the volume or a descendant is living, or that cannot be ruled out."""
         return vid in self._lines or bool(self._strangers)
 
     def living(self, vid: int, past: Container[int] = ()) -> Iterator[int]:
-        """The living volumes among it and its descendants, the nearest first; then those that may be, by what is known.
+        """The living volumes among ``vid`` and its descendants, the nearest first, then those below unknown parents.
 
-        :param past: volumes of which the descendants are left out. May grow while the result is gone through.
+        :param past: volumes whose descendants are left out. It may grow during the iteration.
         """
         seen: set[int] = set()
         for first in (vid, *sorted(self._strangers)):
@@ -143,7 +144,7 @@ class Families:
             known.discard(child)
 
     def _count(self, vid: int, change: int) -> None:
-        """The volume has one living line more or less, and so have its ancestors as far as that is news to them."""
+        """Adds ``change`` to the volume's count, and propagates it to the ancestors while a count is or was zero."""
         while vid:
             before = self._lines.get(vid, 0)
             if before + change:

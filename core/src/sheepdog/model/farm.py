@@ -33,7 +33,7 @@ assert (LOG_HEADER_BYTES, LOG_RECORD_BYTES, TRUNK_ENTRY_BYTES) == (32, 296, 32)
 
 
 def digest_of(data: Buffer) -> bytes:
-    """The SHA-1 that names a content file (20 bytes). An address, not a defence."""
+    """The SHA-1 that names a content file (20 bytes). It is not used for security."""
     return hashlib.sha1(data, usedforsecurity=False).digest()
 
 
@@ -118,7 +118,7 @@ class SnapshotRecord:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotLog:
-    """The file ``user_snap``: the cluster's defaults when it was begun, and every snapshot saved since."""
+    """The file ``user_snap``: the cluster's defaults at its creation, and every snapshot saved since."""
 
     copies: int
     copy_policy: int
@@ -135,7 +135,7 @@ class SnapshotLog:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> SnapshotLog:
-        """From the file's content; an empty file is a log that was not begun (``copies`` 0).
+        """Parses the file's content. An empty file is a log that was not initialized (``copies`` 0).
 
         :raises ProtocolError: not such a log, another version, or cut short.
         """

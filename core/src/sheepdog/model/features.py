@@ -80,9 +80,9 @@ class FeatureSet(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeVersion:
-    """What a member runs.
+    """The release that a member runs.
 
-    :param version: empty if it does not answer, or is too old to say.
+    :param version: empty if it does not answer, or is too old to report it.
     :param features: those that its release knows; ``None`` if it does not answer.
     """
 

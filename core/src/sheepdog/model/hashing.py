@@ -5,7 +5,7 @@ eight bytes (``next_hash``) spreads what one pass over a short key does not. Vec
 docs/reference/data-model.md#hash-functions.
 
 Placement hashes one oid per uncached object and ring building some hundred positions per node, so the eight-byte form
-is unrolled. The low 64 bits of a product depend on the low 64 bits of its factors alone, so the number is cut back to
+is unrolled. The low 64 bits of a product depend on the low 64 bits of its factors alone, so the number is truncated to
 64 bits only every fourth step.
 """
 

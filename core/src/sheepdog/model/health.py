@@ -1,4 +1,4 @@
-"""What facts about a cluster mean: which of them are a problem, how bad it is, and what to do. Asks nobody."""
+"""Turns facts about a cluster into problems, each with a severity and advice. It does no I/O."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from sheepdog.model.tenant_health import tenant_findings
 
 HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
 WORDS = ("healthy", "degraded", "broken")
-FREE_PERCENT_MIN = 10  # of a disk
+FREE_PERCENT_MIN = 10  # free space of a disk
 SKEW_S_MAX = 2.0  # between two clocks
-STUCK_S = 5.0  # that a request has waited
+STUCK_S = 5.0  # a request that has waited this long counts as stuck
 NAMED_MAX = 5  # volumes in one line
 
 NO_ACTION = "no action is needed"
@@ -42,7 +42,7 @@ WRONG = (
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
     "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision",
 )  # fmt: skip
-"""What a problem that is one can be about. Monitoring has an alert for each."""
+"""The keywords of all problems that are not mere notices. Monitoring has an alert for each."""
 
 
 class Problem(NamedTuple):
@@ -67,7 +67,7 @@ class Consequence(Problem):
 
 
 class Finding(NamedTuple):
-    """A problem as people read it. ``severity`` includes that of its consequences."""
+    """A problem in the form for display. ``severity`` includes that of its consequences."""
 
     severity: int
     text: str
@@ -87,9 +87,9 @@ def outline(problems: Sequence[Problem]) -> list[Finding]:
 
 
 class AbsentVdi(NamedTuple):
-    """What is known of a vdi without its inode. The name is empty if it was deleted.
+    """What the cluster knows about a volume whose inode cannot be read. The name is empty if it was deleted.
 
-    ``state`` is ``unavailable`` while one of the sheep ``away`` may bring it back, otherwise ``lost``.
+    ``state`` is ``unavailable`` while one of the absent nodes in ``away`` may bring it back, otherwise ``lost``.
     """
 
     vid: int
@@ -105,32 +105,32 @@ class AbsentVdi(NamedTuple):
 
 @dataclass(slots=True)
 class Member:
-    """One member. ``health`` is what it says of itself: ``None`` if it is silent, empty if it does not know how."""
+    """One member. ``health`` is its report: ``None`` if it does not answer, empty if it provides none."""
 
     name: str
     health: dict[str, Any] | None  # Any: as HEALTH says
     skew_s: float = 0.0
-    why: str = ""  # it is silent, or was not asked, where that is known
-    skew_error_s: float = 0.0  # the true skew is at most so far from ``skew_s``
+    why: str = ""  # why it does not answer or was not asked, if that is known
+    skew_error_s: float = 0.0  # the largest possible error of ``skew_s``
 
     @classmethod
     def answered(cls, name: str, health: dict[str, Any], asked: float, arrived: float) -> Member:
-        """A member that has read its clock at some moment between those two times of our clock."""
-        if not health.get("admitted", True):  # no list of members has named it, so ``name`` may be a loopback address
+        """A member that read its clock at some moment between ``asked`` and ``arrived`` on the local clock."""
+        if not health.get("admitted", True):  # ``name`` is not from a member list, so may be a loopback address
             name = health.get("node", name)
         return cls(name, health, float(health["time"]) - (asked + arrived) / 2, skew_error_s=abs(arrived - asked) / 2)
 
 
 @dataclass(slots=True)
 class Facts:
-    """What was found out.
+    """The input of a health check.
 
-    :param gone: (member, when it left) of those that are not back, the last first.
-    :param zones: with disks.
-    :param needs: zones that a volume needs -> how many volumes.
-    :param unread: volumes that nobody can read at present.
-    :param census: ``None`` if none was asked for, or the contacted sheep knows of none.
-    :param speed: objects per second that are recovered now; 0: not known.
+    :param gone: (member, when it left) for each member that has not returned, the latest first.
+    :param zones: the number of zones with disks.
+    :param needs: a number of zones -> how many volumes need that many.
+    :param unread: the volumes that cannot be read at present.
+    :param census: ``None`` if none was requested, or the contacted sheep does not support it.
+    :param speed: the objects per second that recovery handles now; 0 if unknown.
     """
 
     members: Sequence[Member] = ()
@@ -143,7 +143,7 @@ class Facts:
 
 
 def judge(facts: Facts) -> list[Problem]:
-    """The worst first."""
+    """Returns the problems that follow from the facts, the worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
         _voters, _certificates, _schedules, _hosts, _zones, _local_access, _classes, _stores, _jobs, _modules,
@@ -156,12 +156,15 @@ def judge(facts: Facts) -> list[Problem]:
             found.append((Problem if row[1] == "census" else Consequence)(*row))
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
     if any(problem.severity for problem in found):
-        found += _gone(facts)  # else the others have everything, and nobody misses them
+        found += _gone(facts)  # without a problem, the members have all data and the absent nodes do not matter
     return sorted(found, key=lambda problem: -problem.severity)
 
 
 class JobProgress(NamedTuple):
-    """Work under way. ``began``: seconds since 1970, 0 if nobody knows, as ``total``. ``who``: a user, or the sheep."""
+    """A job in progress. ``who`` is a user or a node.
+
+    ``began`` is in seconds since 1970. It is 0 if it is unknown, as is ``total``.
+    """
 
     what: str
     who: str
@@ -171,7 +174,7 @@ class JobProgress(NamedTuple):
     total: int
     state: str = RUNNING
     reason: str = ""
-    kind: str = ""  # of the runner; empty for the work that a node only reports
+    kind: str = ""  # its kind in the job runner; empty for work that a node only reports
 
 
 RELEASED_JOB_FIELDS = JobProgress._fields[:6]
@@ -203,14 +206,14 @@ def all_jobs(members: Sequence[Member]) -> dict[str, JobProgress]:
 
 def _reported_jobs(members: Sequence[Member]) -> dict[str, JobProgress]:
     reports = [told for member in members for told in (member.health or {}).get("jobs", [])]
-    # The node that runs a job knows best. A program that has gone on to another sheep is heard of by two.
+    # The report of the node that runs a job wins. Two nodes report a program that has switched to another node.
     reports.sort(key=lambda told: (told.get("own", False), told["done"], told["total"]))
     found = {told["id"]: job_of(told) for told in reports}
     return dict(sorted(found.items(), key=lambda item: item[1].began))
 
 
 def _moving_jobs(members: Sequence[Member]) -> Iterator[tuple[str, JobProgress]]:
-    """A drain or a move is as far as the recovery that it has caused."""
+    """The drains and moves. Their progress is that of the recovery that they have caused."""
     answers = {member.name: member.health for member in members if member.health}
 
     def job(what: str, name: str, recovering: Iterable[str]) -> JobProgress:
@@ -242,7 +245,7 @@ def worth_asking(members: Sequence[Member]) -> list[str]:
 
 
 def with_awaited(members: Sequence[Member], awaited: Sequence[Member]) -> list[Member]:
-    """Adds the answers of the nodes that ``worth_asking`` has named: of those that serve, or else of all that run."""
+    """Adds the nodes that ``worth_asking`` has named: those that serve, or else all that answer."""
     return [*members, *(serving(awaited) or (one for one in awaited if one.health is not None))]
 
 
@@ -259,7 +262,7 @@ def worth_counting(members: Sequence[Member]) -> bool:
 
 
 def serving(members: Sequence[Member]) -> list[Member]:
-    """Those that read and write objects."""
+    """The members that serve reads and writes."""
     return [member for member in members if member.health and member.health["serving"]]
 
 
@@ -270,7 +273,7 @@ def _status(facts: Facts) -> Iterator[Problem]:
         raft = any(health.get("driver_name") == "raft" for _, health in _answers(facts))
         yield Cause(BROKEN, "waiting", *quorum_finding(down_nodes(facts.members), raft=raft))
         return
-    # An admitted member knows for whom the cluster waits. A sheep that is still joining knows only its own past.
+    # An admitted member knows which nodes the cluster waits for. A joining node knows only its own past epochs.
     for name, health in sorted(_answers(facts), key=lambda answer: not answer[1].get("admitted", True)):
         if health["serving"]:
             continue
@@ -296,7 +299,7 @@ def _status(facts: Facts) -> Iterator[Problem]:
 
 
 def _lacks_quorum(facts: Facts) -> bool:
-    """Nodes of a formatted cluster answer, and none of them has a working session with the cluster driver."""
+    """Whether nodes of a formatted cluster answer, but none has a working session with the cluster driver."""
     answers = [health for _, health in _answers(facts) if not health.get("excluded")]
     return any(health["epoch"] for health in answers) and not any(
         health["serving"] or (health.get("admitted", True) and health.get("driver", {}).get("state") != "no quorum")
@@ -305,7 +308,7 @@ def _lacks_quorum(facts: Facts) -> bool:
 
 
 def _without_cluster(facts: Facts, name: str, health: Mapping[str, Any]) -> Problem:  # Any: as in Member
-    """A node knows no epoch. A format would be fatal if its cluster exists and it has just not found it."""
+    """The problem of a node without an epoch. Formatting would be fatal if it has merely not found its cluster."""
     advice = f"check that the other hosts run and that it can reach them; 'dog cluster driver -a {name}' has details"
     if former := [node for node, its in _answers(facts) if its.get("was_member")]:
         return Problem(BROKEN, "outside", f"{former[0]} has an empty directory and has not found its cluster", advice)
@@ -370,7 +373,7 @@ def _members(facts: Facts) -> Iterator[Problem]:
 
 
 def missed(facts: Facts) -> list[tuple[str, int]]:
-    """Those of ``facts.gone`` that no operator has removed."""
+    """The entries of ``facts.gone`` that no operator has removed."""
     removed = {name for member in serving(facts.members) for name in (member.health or {}).get("removed", ())}
     return [one for one in facts.gone if one[0] not in removed]
 
@@ -384,7 +387,7 @@ def _gone(facts: Facts) -> Iterator[Problem]:
 
 
 def _down(facts: Facts, name: str) -> type[Problem]:
-    """If the node was refused at its start, that is the cause."""
+    """The class of the problem that a node is down: a consequence if it was refused at its start, else a cause."""
     return Consequence if any(name in health.get("refused", ()) for _, health in _answers(facts)) else Cause
 
 
@@ -538,7 +541,7 @@ def _refused(facts: Facts) -> Iterator[Problem]:
 
 
 def _voters(facts: Facts) -> Iterator[Problem]:
-    """Of a Raft cluster."""
+    """The problems with the voters of a Raft cluster."""
     said = [health["driver"] for _, health in _answers(facts) if health.get("driver", {}).get("voters")]
     if not said:
         return
@@ -564,7 +567,7 @@ def _voters(facts: Facts) -> Iterator[Problem]:
 
 
 def _zone_of_voters(electorate: Electorate) -> Iterator[Problem]:
-    """With two zones one of them must have the quorum, so that is only a notice."""
+    """Reports a zone that has the majority of the voters. With two zones that is unavoidable, so only a notice."""
     if (zone := electorate.decisive_zone) is None:
         return
     there = [voter for voter in electorate.voters if electorate.zones[voter] == zone]

@@ -20,5 +20,5 @@ class Detail(IntFlag):
 
     @classmethod
     def unpack(cls, variant: bytes | None) -> Detail:
-        """Skips the bits of later releases."""
+        """Ignores the bits of later releases."""
         return cls(int.from_bytes((variant or b"")[:2], "little") & sum(cls))

@@ -1,4 +1,4 @@
-"""The words of ``dog cluster health`` about absent hosts, a lost quorum, and zones."""
+"""What ``dog cluster health`` says about absent hosts, a lost quorum, and zones."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ _NODE = re.compile(r"(?<![\w.:])(?:[0-9.]+|\[[0-9a-f:.]+\]):[0-9]+\b")
 
 
 class HostNames:
-    """A host is shown by its name only if no other host has that name, so that a command can take what is shown."""
+    """A host is shown by its name only if no other host has that name, so that commands accept what is shown."""
 
     def __init__(self, hostnames: Mapping[str, str], nodes: Iterable[str] = ()) -> None:
         """:param hostnames: by the ``address:port`` of a node, the name that it has reported.
@@ -36,11 +36,11 @@ class HostNames:
         }
 
     def addresses(self, name: str) -> list[str]:
-        """Of the hosts that have this name, with or without its domain."""
+        """The addresses of the hosts that have this name, with or without its domain."""
         return sorted(self._addresses.get(name.lower(), ()))
 
     def hostname(self, node: str) -> str:
-        """What the node has reported, even if other hosts have that name too; empty if it is unknown."""
+        """The host name that the node has reported, even if it is not unique; empty if it is unknown."""
         return self._hostnames.get(node, "")
 
     def node(self, node: str) -> str:

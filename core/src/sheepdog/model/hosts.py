@@ -14,7 +14,7 @@ from sheepdog.model.node import Node, parse_address
 T = TypeVar("T")
 
 MAINTENANCE_DEFAULT_S = 3600
-MAINTENANCE_MAX_S = 24 * 3600  # stale replicas and notes of removals pile up for as long as a host is awaited
+MAINTENANCE_MAX_S = 24 * 3600  # stale replicas and records of removals accumulate while a host is awaited
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class Maintenance:
 
 
 def from_fields(kind: type[T], packed: Mapping[str, Any]) -> T:  # Any: what CBOR carries
-    """Makes a dataclass of what ``dataclasses.asdict`` made, and skips the fields of later releases."""
+    """Rebuilds a dataclass from the result of ``dataclasses.asdict``, ignoring the fields of later releases."""
     known = signature(kind).parameters
     return kind(**{name: value for name, value in packed.items() if name in known})
 
@@ -115,7 +115,7 @@ def split_host(text: str) -> tuple[str, int | None]:
 def nodes_of(host: str, nodes: Iterable[Node]) -> list[Node]:
     """The nodes that an operator means: all that have the address, or the one at ``address:port``.
 
-    :raises InvalidParameters: it is no IP address, or no node has it.
+    :raises InvalidParameters: it is not an IP address, or no node has it.
     """
     known = sorted(nodes, key=lambda node: node.id)
     name, port = split_host(host)

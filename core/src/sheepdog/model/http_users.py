@@ -1,7 +1,8 @@
-"""Who may use the cluster over HTTP: a list that lies in a small volume, where every sheep finds it.
+"""The users of the HTTP service. Their list is stored in a small volume, so that every node can read it.
 
-The volume ``http-users`` holds the list twice, each time behind a head with its length and checksum. Who changes it
-writes the second one first, so one of the two is whole at any moment. ``dog http user`` changes it, front ends read it.
+The volume ``http-users`` holds two copies of the list, each after a header with its length and checksum. A writer
+updates the second copy first, so one of the two is always intact. ``dog http user`` changes the list, and front ends
+read it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Buffer = bytes | bytearray | memoryview
 VOLUME_NAME = "http-users"
 READER = "http"  # the user as which front ends open it
 VOLUME_BYTES = 4 * 1024 * 1024
-COPY_BYTES = VOLUME_BYTES // 2  # room for each of the two
+COPY_BYTES = VOLUME_BYTES // 2  # the space for each of the two copies
 ACCOUNT_DEFAULT = "s3"
 
 _HEAD = Struct("<8sII")
@@ -45,12 +46,12 @@ class HttpUser:
     read_only: bool = False
 
     def __repr__(self) -> str:
-        """Without the secret: logs and tracebacks show this."""
+        """Omits the secret, because logs and tracebacks show this."""
         return f"HttpUser({self.name!r}, {self.access_key!r}, account={self.account!r}, read_only={self.read_only})"
 
 
 def pack_users(users: list[HttpUser]) -> bytes:
-    """One copy of the list.
+    """Encodes one copy of the list.
 
     :raises ValueError: it is too long.
     """
@@ -61,9 +62,9 @@ def pack_users(users: list[HttpUser]) -> bytes:
 
 
 def packed_bytes(head: Buffer) -> int:
-    """How long the copy is that begins so; 0: nothing was ever written there.
+    """The length of the copy that has this header; 0 if nothing was ever written there.
 
-    :raises ProtocolError: something else was.
+    :raises ProtocolError: the volume contains something else.
     """
     magic, length, _ = _HEAD.unpack_from(head)
     if magic == bytes(8):
@@ -74,9 +75,9 @@ def packed_bytes(head: Buffer) -> int:
 
 
 def unpack_users(copy: Buffer) -> list[HttpUser]:
-    """The list.
+    """Decodes one copy of the list.
 
-    :raises ProtocolError: it is not whole.
+    :raises ProtocolError: it is damaged.
     """
     length = packed_bytes(copy)
     if not length:

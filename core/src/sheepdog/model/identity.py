@@ -1,8 +1,8 @@
-"""Who a certificate of a cluster's own authority stands for: a role, and for clients the volumes that are theirs.
+"""The identity in a certificate of the cluster's own authority: a role and, for a client, its volumes.
 
-It is written as URIs in the certificate's alternative names, which every TLS library shows: ``sheepdog:node``,
-``sheepdog:administrator`` or ``sheepdog:client``, and ``sheepdog:volume:NAME`` for each volume, with the bytes of the
-name as URLs have them. Addresses and host names mean nothing here: nodes change theirs.
+The identity is written as URIs in the certificate's alternative names, which every TLS library exposes:
+``sheepdog:node``, ``sheepdog:administrator`` or ``sheepdog:client``, and ``sheepdog:volume:NAME`` for each volume, with
+the name percent-encoded. Addresses and host names are ignored, because those of a node can change.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ class Role(Enum):
     """The role of an authenticated peer, which decides what it may do."""
 
     NODE = "node"
-    """A sheep, gateways included: everything."""
+    """A node, including a gateway-only one. It may do everything."""
 
     ADMINISTRATOR = "administrator"
-    """``dog``: everything but what only sheep ask of each other."""
+    """``dog``. It may do everything, except send the requests that only nodes send to each other."""
 
     CLIENT = "client"
     """Reads and writes the volumes that the certificate names."""
 
     STRANGER = "stranger"
-    """Nothing: who has shown no certificate where one is wanted. No certificate has this role."""
+    """A peer that has not presented a required certificate. It may do nothing. No certificate has this role."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Identity:
     volumes: frozenset[bytes] = frozenset()
 
     def __str__(self) -> str:
-        """As logs have it."""
+        """The form for logs."""
         return f"{self.role.value} {self.name}".rstrip()
 
     def may_use(self, volume: str) -> bool:

@@ -4,7 +4,7 @@ From the top: five type bits (63 inode, 62 VM state, 61 attribute, 60 B-tree nod
 data), three bits that only overlays use (``model.overlays``), the 24-bit vid, and a 32-bit index inside the VDI. A
 ledger carries the oid of its data object with bit 59 added.
 
-What a sheep stores of an object is a shard, named by the oid and which one of its shards it is.
+A node stores a replica or shard of an object, which is named by the oid and the shard's index.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ INDEX_MASK = (1 << 32) - 1
 
 _INODE_BYTES = 12587576
 _ATTRIBUTE_BYTES = 66320
-_FIXED_BYTES = 4 << 20  # of B-tree nodes and ledgers, whatever the VDI's object size
+_FIXED_BYTES = 4 << 20  # the size of B-tree nodes and ledgers, whatever the VDI's object size
 
 
 NO_OIDS = frozenset({0, (1 << 64) - 1})  # never the name of an object
 
 REPLICA = -1
-"""``ShardKey.index`` of a whole copy."""
+"""The ``ShardKey.index`` of a replica."""
 
 
 class ShardKey(NamedTuple):

@@ -1,4 +1,4 @@
-"""Text from users, made safe to show: no control character of it reaches a terminal or a log."""
+"""Makes text from users safe to show, so that none of its control characters reaches a terminal or a log."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""The inode of a VDI: header, map, references.
+"""The inode of a VDI: header, block map and references.
 
-12587576 bytes, mostly zeros. The *header* (4664 bytes) says what the VDI is. The *map* names for each data object the
-vid that owns it, 0 for none. The *references* are one (generation, count) pair per map entry, from which the ledger of
-a shared object is settled when the entry goes. Layout: docs/reference/data-model.md#inode.
+An inode has 12587576 bytes, mostly zeros. The *header* (4664 bytes) describes the VDI. The *map* names for each data
+object the vid that owns it, or 0 for none. The *references* are one (generation, count) pair for each map entry, with
+which the ledger of a shared object is updated when the entry is dropped. Layout: docs/reference/data-model.md#inode.
 
-Whole inodes are big, so nothing here copies or scans more than it must: maps are memoryviews of u32, and scans skip
-zeros in blocks.
+Whole inodes are large, so nothing here copies or scans more than it must: maps are memoryviews of u32, and scans skip
+blocks of zeros.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ COPY_POLICY_OFFSET = 552
 STORE_POLICY_OFFSET = 553
 NR_COPIES_OFFSET = 554
 BTREE_COUNTER_OFFSET = 568
-FIELDS_BYTES = 572  # of the header that mean something; the rest is zero
+FIELDS_BYTES = 572  # the used part of the header; the rest is zero
 
-# Whether the volume is encrypted. Anything else there says nothing: up to 0.8 it was a vid, whose last byte is zero.
+# Whether the volume is encrypted. Other values mean unknown: up to 0.8 this was a vid, whose last byte is zero.
 ENCRYPTION_OFFSET = 572
 ENCRYPTION_BYTES = 4
 PLAIN, ENCRYPTED, UNRECORDED = b"open", b"luks", bytes(ENCRYPTION_BYTES)
@@ -64,7 +64,7 @@ def encryption_record(stored: Buffer) -> bytes:
 
 
 def check_name(name: bytes, what: str = "name") -> bytes:
-    """``name``, which fits a 256-byte field with its NUL.
+    """Returns ``name`` after checking that it fits into a 256-byte field with its NUL.
 
     :raises InvalidParameters: longer than 255 bytes, or with a NUL inside.
     """
@@ -88,7 +88,7 @@ def cut_name(raw: bytes | memoryview) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class InodeHeader:
-    """What a VDI is.
+    """The header of an inode, which describes a VDI.
 
     :param name: empty means deleted.
     :param tag: of a snapshot; empty on a working VDI.
@@ -128,11 +128,11 @@ class InodeHeader:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> InodeHeader:
-        """From the beginning of an inode.
+        """Parses the beginning of an inode.
 
-        A field that somebody filled to its last byte without a NUL is cut to 255 bytes, as the original prints it.
+        A name or tag that fills its field without a NUL is cut to 255 bytes, as the original prints it.
 
-        :raises ProtocolError: fewer than 572 bytes.
+        :raises ProtocolError: there are fewer than 572 bytes.
         """
         if len(buffer) < FIELDS_BYTES:
             raise ProtocolError(f"an inode header needs {FIELDS_BYTES} bytes, here are {len(buffer)}")
@@ -141,22 +141,22 @@ class InodeHeader:
 
     @property
     def is_snapshot(self) -> bool:
-        """It was set aside: its data objects are read-only."""
+        """Whether it is a snapshot, whose data objects are read-only."""
         return self.snap_ctime != 0
 
     @property
     def is_deleted(self) -> bool:
-        """Its name was wiped."""
+        """Whether it is a tombstone, whose name was erased."""
         return not self.name
 
     @property
     def is_clone(self) -> bool:
-        """The first of its name and made from another VDI, as ``dog vdi list`` marks with ``c``."""
+        """Whether it is the first VDI of its name and has a parent. ``dog vdi list`` marks those with ``c``."""
         return self.snap_id == 1 and self.parent_vdi_id != 0 and not self.is_snapshot
 
     @property
     def is_hypervolume(self) -> bool:
-        """The map area is the root of a B-tree."""
+        """Whether the map area holds the root of a B-tree."""
         return self.store_policy == 1
 
     @property
@@ -174,12 +174,12 @@ _header_fields = attrgetter(*InodeHeader.__match_args__)  # in the order of ``_H
 
 
 def object_count(vdi_size: int, block_size_shift: int) -> int:
-    """Data objects of a VDI, the last one maybe used in part."""
+    """The number of data objects of a VDI. The last one may be partly used."""
     return (vdi_size + (1 << block_size_shift) - 1) >> block_size_shift
 
 
 def map_offset(index: int) -> int:
-    """Where map entry ``index`` stands in the inode, in bytes."""
+    """The byte offset of map entry ``index`` in the inode."""
     return MAP_OFFSET + index * MAP_ENTRY_BYTES
 
 
@@ -198,7 +198,7 @@ def refs_view(inode: Buffer) -> memoryview:
 
 
 def allocated(entries: memoryview) -> Iterator[tuple[int, int]]:
-    """(index, vid) of every entry that is not 0, ascending. Stretches of zeros cost next to nothing."""
+    """(index, vid) of every entry that is not 0, ascending. Runs of zeros are skipped quickly."""
     view = entries.cast("B")
     step = _SCAN_BYTES // MAP_ENTRY_BYTES
     for start in range(0, len(entries), step):
@@ -211,7 +211,7 @@ def allocated(entries: memoryview) -> Iterator[tuple[int, int]]:
 
 
 def used_entries(entries: memoryview) -> int:
-    """One more than the highest index that is not 0; what must be written of a map that is zero behind."""
+    """One more than the highest index whose entry is not 0. The rest of the map need not be written."""
     view = entries.cast("B")
     end = len(view)
     while end:
@@ -227,7 +227,7 @@ def derive_references(entries: memoryview, references: memoryview) -> tuple[byte
     """The references of a child and of its base after a snapshot or clone, as bytes: (child's, base's).
 
     For every allocated entry the child gets (generation + 1, 0) and the base's count grows by one; nothing else
-    changes. Both reach as far as the last allocated entry of the map; behind it the child's are zero.
+    changes. Both reach as far as the last allocated entry of the map; after it the child's are zero.
 
     :param entries: the base's map.
     :param references: the base's references, as ``refs_view`` gives them, at least as many pairs as used entries.
@@ -243,5 +243,5 @@ def derive_references(entries: memoryview, references: memoryview) -> tuple[byte
 
 
 def wrap32(number: int) -> int:
-    """The number as a signed 32-bit counter holds it."""
+    """Wraps the number to a signed 32-bit integer."""
     return (number + 0x80000000 & 0xFFFFFFFF) - 0x80000000

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 WAITING, RUNNING, DONE, FAILED, CANCELLED = "waiting", "running", "done", "failed", "cancelled"
 STUCK = "stuck"  # only in health reports: it has been waiting for ``STUCK_S``
 STUCK_S = 600.0
-PROGRAM = "program"  # the kind of the jobs that programs outside report
-OF_A_NODE = ("recovery-", "freeing-")  # begin the ids of the work that a node only reports
+PROGRAM = "program"  # the kind of the jobs that external programs report
+OF_A_NODE = ("recovery-", "freeing-")  # the id prefixes of work that a node only reports
 BY_OPERATOR = "an operator has cancelled it"
 POSTPONED = f"{BY_OPERATOR}; it continues in a day, or with 'dog cluster jobs --resume'"
 DELETED = "the volume was deleted"
 REPLACED = "another move has replaced it"
-TROUBLES_MAX = 3  # that health names
+TROUBLES_MAX = 3  # the most troubled jobs that health names
 
 
 class Outcome(NamedTuple):

@@ -1,19 +1,19 @@
-"""Entries of the journal: one per object write, create or remove, on 512-byte boundaries.
+"""Entries of the journal (the write log): one for each write, creation or removal, aligned to 512 bytes.
 
-An entry is a 508-byte head, the data, zeros, and an end marker that tells a whole entry from one that was cut by a
-crash. Layout: docs/reference/on-disk.md#journal. The original leaves bytes 33 to 507 of the head zero and does not look
-at them when it replays; entries of ours use 27 of them, so that strips find their file, new files get their size, the
-halves of a journal know their order, and torn data and what is left of a former use of the file are noticed:
+An entry consists of a 508-byte head, the data, zero padding, and an end marker that distinguishes a complete entry from
+one that a crash has cut short. Layout: docs/reference/on-disk.md#journal. The original leaves bytes 33 to 507 of the
+head zero, and ignores them on replay. Our entries use 27 of them to identify the shard, to give a new file its size, to
+order the two files of a journal, and to detect torn data and entries left from an earlier use of the file:
 
 ======  ====  =========================================================
 offset  size  field
 ======  ====  =========================================================
 33      1     0: original entry; 1: the fields below are filled
-34      2     strip number + 1; 0 for a whole copy
+34      2     shard index + 1; 0 for a replica
 36      4     CRC-32 of the head (with this field zero) and of the data
-40      8     size of the shard that is made; 0: not stated
-48      8     number of the entry, growing through both files; 0: none
-56      4     which use of the file it is of: all entries in use have the same
+40      8     size of the created shard; 0: not stated
+48      8     sequence number, increasing across both files; 0: none
+56      4     generation of the file; the same in all its valid entries
 ======  ====  =========================================================
 """
 
@@ -34,14 +34,14 @@ MAGIC = 0xFEE1900D
 END_MARKER = 0xDEADBEEF
 UNIT_BYTES = 512
 HEAD_BYTES = 508
-REPLICA = -1  # index of a whole copy
+REPLICA = -1  # the index of a replica
 
-# magic, kind, oid, offset, size, create, form, strip, crc, shard size, number, use
+# magic, kind, oid, offset, size, create, form, shard index, crc, shard size, number, use
 _HEAD = Struct("<IH2xQQQBBHIQQI448x")
 _MARKER = Struct("<I")
 _CRC = Struct("<I")
 _CRC_OFFSET = 36
-_BEHIND = bytes(UNIT_BYTES - 1) + _MARKER.pack(END_MARKER)  # after data that end with the first byte of a unit
+_BEHIND = bytes(UNIT_BYTES - 1) + _MARKER.pack(END_MARKER)  # the longest trailer: padding and the end marker
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 _FORM_ORIGINAL = 0
 _FORM_CHECKED = 1
@@ -52,33 +52,33 @@ class JournalKind(IntEnum):
 
     STORE = 0
     REMOVE = 2
-    FORGET = 4  # ours: what was journaled of this shard before must not be replayed (it is on the disk, or set aside)
-    UNDO = 5  # ours: what a strip was before a change, and perhaps what it is after it (daemon/strip_memory)
-    DONE = 8  # ours: the strip is as after the change with the number in ``offset``
-    STRIPS = 6  # ours: which changes of strips are complete
-    DROPPED = 7  # ours: the change of the strip that is on record cannot be taken back any more
-    SHARE = 9  # ours, in thin clusters: a new replica shares the blocks of the object whose id is in ``offset``
+    FORGET = 4  # extension: do not replay this shard's earlier entries (it is flushed, or marked stale)
+    UNDO = 5  # extension: a shard's content before a change, and possibly after it (daemon/strip_memory)
+    DONE = 8  # extension: the shard contains the change whose number is in ``offset``
+    STRIPS = 6  # extension: which changes of erasure-coded shards are complete
+    DROPPED = 7  # extension: the recorded change of the shard can no longer be rolled back
+    SHARE = 9  # extension for thin clusters: a new replica shares the blocks of the oid in ``offset``
 
 
 _KINDS = frozenset(JournalKind)
 
 
 def entry_bytes(data_bytes: int) -> int:
-    """Length of an entry that carries so many bytes of data."""
+    """The length of an entry with ``data_bytes`` of data."""
     return UNIT_BYTES + (data_bytes + UNIT_BYTES - 1) // UNIT_BYTES * UNIT_BYTES
 
 
 @dataclass(slots=True)  # not frozen, which would triple the time it takes to make one for each small write
 class JournalEntry:
-    """One change of one shard. Nobody changes it.
+    """One change of one shard. Treat it as immutable.
 
-    :param offset: bytes from the shard's begin.
-    :param create: the shard is made by this entry.
-    :param index: strip number, or ``REPLICA`` for a whole copy.
-    :param checked: carry what is ours (strip number, checksum, and the rest); False makes the original's form.
-    :param size_bytes: of the shard that is made, 0 where it is not stated.
-    :param number: of the entry, growing through both files of a journal.
-    :param use: of the file, as it was read.
+    :param offset: in bytes from the start of the shard.
+    :param create: whether this entry creates the shard.
+    :param index: the shard's index, or ``REPLICA``.
+    :param checked: include the extension fields (shard index, checksum and so on); False gives the original's format.
+    :param size_bytes: the size of the created shard; 0 if it is not stated.
+    :param number: the sequence number, which increases across both files of a journal.
+    :param use: the generation of the file from which the entry was read.
     """
 
     kind: JournalKind
@@ -97,9 +97,9 @@ class JournalEntry:
         return entry_bytes(len(self.data))
 
     def pack_around(self, use: int = 0) -> tuple[Buffer, Buffer]:
-        """What stands before the data and behind it, so that the data need not be copied.
+        """Returns the bytes before and after the data, so that the data need not be copied.
 
-        :param use: of the file that it goes to.
+        :param use: the generation of the file that the entry is written to.
         """
         size = len(self.data)
         behind = _BEHIND[(size - 1) % UNIT_BYTES :]
@@ -145,19 +145,19 @@ class JournalEntry:
 
 
 class PlacedEntry(NamedTuple):
-    """An entry and where in its file it begins."""
+    """An entry with its offset in its file."""
 
     at: int
     entry: JournalEntry
 
 
 def scan(journal: Buffer) -> Iterator[PlacedEntry]:
-    """Every whole entry of a journal file (or of a map of one), in order.
+    """Yields every complete entry of a journal file, or of its memory map, in order.
 
-    Goes on unit by unit over whatever is no entry: an entry that was cut short is skipped, not the ones behind it.
+    It skips invalid data in steps of 512 bytes, so a truncated entry does not hide the entries after it.
     """
     view = memoryview(journal)
-    firsts = bytes(view[: len(view) - len(view) % UNIT_BYTES : UNIT_BYTES])  # of each unit; most of a file is zeros
+    firsts = bytes(view[: len(view) - len(view) % UNIT_BYTES : UNIT_BYTES])  # each unit's first byte; most are zero
     at = 0
     while (at := firsts.find(_MAGIC_BYTES[0], at // UNIT_BYTES) * UNIT_BYTES) >= 0:
         if view[at : at + 4] == _MAGIC_BYTES:

@@ -14,7 +14,7 @@ LABEL_BYTES_MAX = 100
 def parse(text: str) -> tuple[str, str]:
     """Key and value of ``key=value`` or ``key``.
 
-    :raises ValueError: it is no label; the message says why.
+    :raises ValueError: it is not a label; the message says why.
     """
     key, _, value = text.partition("=")
     key, value = key.strip(), value.strip()
@@ -45,9 +45,9 @@ def pack(labels: Mapping[str, str]) -> str | None:
 
 
 def unpack(text: str | None) -> dict[str, str]:
-    """Of a setting.
+    """Parses the text of a setting.
 
-    :raises ProtocolError: it has none.
+    :raises ProtocolError: it is not a list of labels.
     """
     if text is None:
         return {}
@@ -58,5 +58,5 @@ def unpack(text: str | None) -> dict[str, str]:
 
 
 def matches(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """All that are wanted are there; those that are wanted without a value, with any."""
+    """Whether ``labels`` has all wanted labels. A wanted label without a value matches any value."""
     return all(key in labels and value in ("", labels[key]) for key, value in wanted.items())

@@ -1,9 +1,9 @@
-"""Ledgers: who still refers to a shared data object.
+"""Ledgers count the references to shared data objects.
 
 Generational reference counting (Goldberg 1989). Each map entry carries (generation, count): how many snapshot or clone
 steps separate it from the object's creator, and how many references were copied from it. The ledger holds, per
 generation, references known minus references dropped. Dropping (g, c) takes one from L[g] and adds c to L[g+1]; once
-all entries are zero nobody refers to the object, whatever the order of the drops. Entries may be negative in between.
+all entries are zero the object is unreferenced, whatever the order of the drops. Entries may be negative in between.
 
 A stored ledger is a 4 MiB object of 32-bit counters, nearly all zero, and a missing one means [1, 0, 0, ...]. Here a
 ledger is its used prefix: a tuple of signed integers without trailing zeros. See
@@ -29,7 +29,7 @@ _SCAN_BYTES = 4096
 
 
 def drop(ledger: Ledger, generation: int, count: int) -> Ledger:
-    """The ledger after one reference (generation, count) went. ``()`` means that the object is free.
+    """The ledger after dropping one reference (generation, count). ``()`` means that the object is free.
 
     :param generation: 0 to 1048574.
     :param count: any 32-bit value; counters wrap.
@@ -67,8 +67,8 @@ def decode(buffer: Buffer) -> Ledger:
 
 
 def encode(ledger: Ledger) -> bytes:
-    """The bytes of the used prefix; everything behind it in the object is zero.
+    """The bytes of the used prefix. The rest of the object is zero.
 
-    When a ledger gets shorter, the writer must also clear what was stored behind.
+    When a ledger gets shorter, the writer must also clear the counters that were stored after the new end.
     """
     return b"".join(counter.to_bytes(4, "little", signed=True) for counter in ledger)

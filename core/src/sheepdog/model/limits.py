@@ -1,4 +1,4 @@
-"""Every number that bounds something (docs/reference/data-model.md#limits)."""
+"""The limits of the data model (docs/reference/data-model.md#limits)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TiB: Final = 1024 * GiB
 PiB: Final = 1024 * TiB
 
 VID_BITS: Final = 24
-VIDS: Final = 1 << VID_BITS  # numbers; 0 is never given to a VDI
+VIDS: Final = 1 << VID_BITS  # the number of vids; 0 is never given to a VDI
 VID_MAX: Final = VIDS - 1
 VDI_BITMAP_BYTES: Final = VIDS // 8
 
@@ -34,7 +34,7 @@ PARITY_STRIPS_MAX: Final = 15
 PARTICIPANTS_MAX: Final = 31  # of a shared lock
 NODES_MAX: Final = 6144
 NODES_WITH_DISKS_MAX: Final = 830  # where vnodes belong to disks
-NODE_DISKS_MAX: Final = 32  # that a node announces there
+NODE_DISKS_MAX: Final = 32  # that a node can announce in that mode
 DISKS_MAX: Final = 64  # that md info can report
 GENERATION_MAX: Final = (1 << 20) - 2
 LEDGER_COUNTERS: Final = 1 << 20

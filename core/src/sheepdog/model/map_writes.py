@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 KEEP = 0xFFFFFFFF
-"""In place of an entry: it stays as it is. An owner has only 27 bits."""
+"""The placeholder for an entry that stays unchanged. It cannot be an owner, which has only 27 bits."""
 SPAN_ENTRIES = 4096
-"""Of a write with gaps. Its 16 KiB are the most that the small-write log takes."""
+"""The most entries in a write with gaps. Its 16 KiB are the most that the small-write log takes."""
 
 _NOT_FULL = bytes(byte != 0xFF for byte in range(256))
 

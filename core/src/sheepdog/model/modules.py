@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sheepdog.model import settings
 
-PREFIX = "module:"  # and the name: the subject with all rows of another module
+PREFIX = "module:"  # followed by a name: the subject that has all rows of a third-party module
 
 _OWNERS = {
     **dict.fromkeys((settings.MAINTENANCE, settings.DRAINING, settings.DRAINING_DISK), "hosts"),
@@ -16,7 +16,7 @@ OUR_MODULES = frozenset(_OWNERS.values())
 
 
 def module_of(subject: str) -> str:
-    """Empty for the subjects of core."""
+    """The module that owns the subject; empty for the subjects of core."""
     return subject.removeprefix(PREFIX) if subject.startswith(PREFIX) else _OWNERS.get(subject, "")
 
 

@@ -1,10 +1,10 @@
-"""What a change of members does to placement: whose objects come to whom.
+"""Computes which objects move between which nodes when the membership changes.
 
-Most of the circle is as before. Holders differ only in the arcs from which a walk meets a position that came, went or
-changed its owner. In a cluster of a hundred sheep a single one of them so concerns a few hundred arcs, and each of the
-others has to do with a few sheep only.
+Most of the ring stays the same. The replica nodes differ only in the arcs from which a walk meets a position that was
+added, removed or given to another owner. In a cluster of a hundred nodes, a change of one node thus affects a few
+hundred arcs, and each other node exchanges objects with only a few nodes.
 
-What was found is kept for as long as there are such rings.
+Results are cached for as long as both rings exist.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring, positions_of
 
-POSITIONS_MAX = 1024  # that changed: with more, finding out takes longer than what depends on it
+POSITIONS_MAX = 1024  # with more changed positions, the computation takes longer than it saves
 
 Holders: TypeAlias = tuple[NodeId, ...]
 Moves: TypeAlias = frozenset[tuple[Holders, Holders]]
@@ -26,10 +26,10 @@ _found: WeakKeyDictionary[object, WeakKeyDictionary[object, dict[frozenset[int],
 
 
 def moves(before: Ring, now: Ring, widths: Iterable[int]) -> Moves | None:
-    """The different (holders before, holders now) of all objects whose holders are not what they were.
+    """The distinct pairs (replica nodes before, replica nodes now) of all objects whose replica nodes have changed.
 
-    :param widths: numbers of shards that objects have.
-    :returns: ``None``: it would take long to tell, as with disk classes, or there were no holders.
+    :param widths: the numbers of replicas or shards that objects have.
+    :returns: ``None`` if the computation would take too long, as with disk classes, or a ring has no storage node.
     """
     if not before.storage or not now.storage or before.classes or now.classes:
         return None
@@ -54,7 +54,7 @@ def _moves(before: Ring, now: Ring, widths: frozenset[int]) -> Moves | None:
 
 
 def _changed(before: Ring, now: Ring) -> set[int]:
-    """The positions that have another owner, or that of another zone, or none."""
+    """The positions that were added or removed, or whose owner or zone has changed."""
 
     def owned(ring: Ring) -> dict[tuple[object, ...], Node]:
         return {(node.id, node.zone, node.vnodes, node.disks): node for node in ring.storage}
@@ -79,7 +79,7 @@ def _starts(ring: Ring, changed: set[int], width: int) -> set[int]:
     for position in changed:
         at = bisect_left(positions, position)
         if at == len(positions) or positions[at] != position:
-            starts.add(position)  # it ends an arc of the other ring, whose holders here are told by any place in it
+            starts.add(position)  # it ends an arc of the other ring; any point of that arc gives the same nodes here
             continue
         for back in range(len(positions)):
             start = positions[at - back]

@@ -16,7 +16,7 @@ def sort_key(state: VdiState) -> bytes:
 
 
 class NameIndex:
-    """Has every state that is not deleted."""
+    """An index of all states that are not deleted."""
 
     __slots__ = ("_keys", "ambiguous", "tags", "unnamed")
 
@@ -33,7 +33,7 @@ class NameIndex:
         }
 
     def replace(self, old: VdiState | None, new: VdiState | None) -> None:
-        """The state of a vid has changed; ``None`` stands for an unknown one."""
+        """Updates the index for a changed state of a vid. ``None`` stands for an unknown state."""
         if old is not None and not old.deleted:
             self.unnamed.discard(old.vid)
             self.ambiguous.discard(old.vid)
@@ -54,7 +54,7 @@ class NameIndex:
                 self.unnamed.add(new.vid)
 
     def vids(self, prefix: bytes, *, snapshots: bool, start: bytes = b"") -> Iterator[int]:
-        """Those whose key begins with the prefix, in order and from the key ``start`` on. Do not await meanwhile."""
+        """The vids whose key has the prefix, in order from the key ``start``. Do not await while iterating."""
         keys = self._keys[snapshots]
         for at in range(bisect_left(keys, max(prefix, start)), len(keys)):
             if not keys[at].startswith(prefix):

@@ -55,7 +55,8 @@ def is_object_store(hyper: bool, size_bytes: int) -> bool:
 
 
 def check_tenant_name(name: str, prefix: str) -> None:
-    """A tenant may give a volume this name. The operator has chosen the prefix, which may contain any character.
+    """Checks that a tenant may use this volume name. The operator has chosen the prefix, which may contain any
+    character.
 
     :raises InvalidParameters: the name has another meaning.
     """

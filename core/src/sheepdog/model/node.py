@@ -4,7 +4,7 @@ A node is identified by its 16-byte address and port alone; the second NIC is ca
 address fills the last four bytes of the address field. Layouts: docs/reference/wire-protocol.md#payload-structures.
 
 Whether vnodes belong to nodes or to their disks is decided for a whole cluster (``VnodeMode``), and with it the length
-of a record wherever several stand in a row: on the wire to clients, and in epoch files.
+of a record in arrays of records: on the wire to clients, and in epoch files.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NODE_BYTES = 80
 NODE_DISK_BYTES = 16
 VNODES_DEFAULT = 128
 VNODES_MAX = 0xFFFF
-DISK_VNODE_BYTES = 4 << 30  # of disk space for one vnode, where vnodes belong to disks
+DISK_VNODE_BYTES = 4 << 30  # disk space for one vnode, where vnodes belong to disks
 
 _NODE_ID = Struct("<16sH16sH4x")
 _NODE = Struct("<24x16sH16sH4xHHIQ")
@@ -35,7 +35,7 @@ _DISK = Struct("<QQ")
 assert _NODE_ID.size == NODE_ID_BYTES
 assert _NODE.size == NODE_BYTES
 assert _DISK.size == NODE_DISK_BYTES
-_DRAINED = 0xD700  # with ``drain_zones``, in what is padding to the original and to releases up to 1.1
+_DRAINED = 0xD700  # marks ``drain_zones`` in a field that is padding to the original and to releases up to 1.1
 _ZERO_ADDRESS = bytes(16)
 NO_SHARES: frozenset[tuple[int, int]] = frozenset()
 
@@ -141,7 +141,7 @@ class NodeId:
 
 
 class VnodeMode(Enum):
-    """What the vnodes of a cluster belong to. All of its sheep are started for the same one."""
+    """Whether the vnodes of a cluster belong to nodes or to disks. All its nodes must use the same mode."""
 
     NODE = "node"
     DISK = "disk"
@@ -165,7 +165,7 @@ class NodeDisk(NamedTuple):
 
     @property
     def vnodes(self) -> int:
-        """Its share of the ring. At most 65535, so that a nonsensical size does not fill the memory of every sheep."""
+        """Its share of the ring. At most 65535, so that an absurd size does not fill the memory of every sheep."""
         return min(-(-self.space // DISK_VNODE_BYTES), VNODES_MAX)
 
 
@@ -177,7 +177,8 @@ class Node:
     :param zone: u32; an object has at most one replica or shard in each zone.
     :param space: bytes of storage.
     :param disks: the disks that own the vnodes, at most 32; empty if vnodes belong to nodes.
-    :param drain_zones: if not 0, the node is drained: it gets no vnodes while the other nodes have so many zones.
+    :param drain_zones: if not 0, the node is drained: it gets no vnodes while the other nodes have at least this many
+        zones.
     """
 
     id: NodeId
@@ -243,7 +244,7 @@ def pack_nodes(nodes: Iterable[Node], mode: VnodeMode = VnodeMode.NODE) -> bytes
 def unpack_nodes(buffer: bytes | bytearray | memoryview, mode: VnodeMode = VnodeMode.NODE) -> tuple[Node, ...]:
     """All records of an array.
 
-    :raises ProtocolError: the length is no multiple of a record's.
+    :raises ProtocolError: the length is not a multiple of a record's.
     """
     length = mode.record_bytes
     if len(buffer) % length:
@@ -253,7 +254,7 @@ def unpack_nodes(buffer: bytes | bytearray | memoryview, mode: VnodeMode = Vnode
 
 
 def mode_of_records(records: bytes | bytearray | memoryview) -> VnodeMode:
-    """What an array of records was written for, where nothing else says it.
+    """Infers the vnode mode from an array of node records, for callers that have no other source.
 
     In the shorter layout each record begins with 24 zero bytes, and none has port 0.
     """

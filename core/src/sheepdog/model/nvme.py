@@ -44,7 +44,7 @@ def checked_nqn(text: str) -> str:
     return nqn
 
 
-@lru_cache(maxsize=16_384)  # each connection of a host needs those of all its volumes
+@lru_cache(maxsize=16_384)  # each connection of a host needs the UUIDs of all its volumes
 def volume_uuid(ctime: int, identity: str) -> UUID:
     """The UUID of a volume's subsystem and namespace, from the cluster's creation time and the volume's stable id."""
     return uuid5(_VOLUMES, f"{ctime:016x}:{identity}")

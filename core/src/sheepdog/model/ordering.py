@@ -1,4 +1,4 @@
-"""Sorting without a break is one call in C: while it lasts, no other thread runs, the event loop's neither."""
+"""Sorts in parts, because one long sort is a single C call that blocks all threads, including the event loop."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-PART = 1 << 15  # items that are sorted at once: some 20 ms
+PART = 1 << 15  # the items in one part, which take about 20 ms to sort
 
 
 def in_order(items: Iterable[T]) -> Iterator[T]:
-    """All of them, ascending. Other threads get their turn every few milliseconds, however many there are."""
+    """Yields the items in ascending order. Other threads can run every few milliseconds, however many there are."""
     rest = iter(items)
     parts: list[list[T]] = []
     while part := list(islice(rest, PART)):
-        part.sort()  # whoever calls has things that can be compared
+        part.sort()  # the caller passes comparable items
         parts.append(part)
     return iter(parts[0]) if len(parts) == 1 else merge(*parts)  # type: ignore[type-var]

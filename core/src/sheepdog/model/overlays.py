@@ -5,7 +5,7 @@ The three bits above the vid, in an object id and in a map entry, have the *leve
 for an overlay that is placed by the clone's ``n``-th origin. In all other respects an overlay is a complete object.
 
 A map entry is called the object's *owner*. It gives the object's id as it is, so a client that knows nothing of
-overlays reads them correctly. It takes them for objects of a snapshot, and copies them before it writes.
+overlays reads them correctly. It treats them as objects of a snapshot, and copies them before it writes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a volume's data takes along when it leaves the volume: who has made it, and what the operator has set."""
+"""The metadata that accompanies copies of a volume: what a tenant has created, and what the operator has set."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from sheepdog.errors import ProtocolError
 from sheepdog.model.rates import Rate
 
-OWNERSHIP = "ownership"  # among the settings in a backup
+OWNERSHIP = "ownership"  # its key among the settings in a backup
 
 
 def is_made_by_tenant(tenant_bytes: str | None) -> bool:
@@ -37,7 +37,7 @@ class Ownership:
 
     @classmethod
     def unpack(cls, text: str) -> Ownership:
-        """Skips the fields of later releases.
+        """Parses the text from a backup, and ignores the fields of later releases.
 
         :raises ProtocolError: the text is invalid.
         """
@@ -81,7 +81,7 @@ class Restrictions:
 
 
 def lower_rate(one: Rate, other: Rate) -> Rate:
-    """The limit that keeps to both."""
+    """The limit that satisfies both limits."""
     if not (one and other):
         return one or other
     return replace(

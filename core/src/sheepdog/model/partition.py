@@ -49,7 +49,7 @@ def members_to_drop(members: Sequence[Candidate], broken: Iterable[tuple[NodeId,
         worst = max(graph, key=lambda at: (len(graph[at]), at))
         choices = [frozenset({worst})]
         if len(graph) <= EXACT_MAX or not any(members[at].stores for at in graph[worst]):
-            choices.append(graph[worst])  # it stays, so all that cannot talk to it leave
+            choices.append(graph[worst])  # keep it, and drop all that cannot reach it
         if len(graph) > EXACT_MAX:
             choices = [min(choices, key=cost)]
         return min((gone | cover(_without(graph, gone)) for gone in choices), key=cost)

@@ -1,4 +1,4 @@
-"""Says which nodes store an object. Nodes, dog and the tests all ask here, so that they cannot disagree.
+"""Computes which nodes store an object. Nodes, dog and the tests all use this, so that they cannot disagree.
 
 A ring knows only positions. Where an object belongs also depends on its volume, which may have an anchor
 (``model.anchors``) and a disk class (``model.disk_classes``). ``tests/rules`` checks that no code outside ``model``
@@ -19,9 +19,9 @@ from sheepdog.model.ring import Ring
 class Placing:
     """What the placement has to know about volumes. An empty one gives the classic placement.
 
-    :param anchors: by vid, of the volumes that are not their own.
+    :param anchors: by vid, the anchors of the volumes that are not their own anchor.
     :param classes: by anchor, the class that the volume was created in, if any.
-    :param origins: by anchor, of the clones (``model.overlays``).
+    :param origins: by anchor, the origins of the clones (``model.overlays``).
     """
 
     anchors: dict[int, int] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class Placing:
         return origins[level - 1] if level <= len(origins) else None
 
     def origins_of(self, vid: int) -> tuple[int, ...]:
-        """Of a clone or of a later generation of one, the nearest first. Other volumes have none."""
+        """The origins of a clone or of a later generation of one, the nearest first. Other volumes have none."""
         return self.origins.get(self.anchors.get(vid, vid), ())
 
     def owner_beside(self, vid: int, source: int) -> int:

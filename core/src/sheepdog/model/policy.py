@@ -9,19 +9,19 @@ from dataclasses import dataclass
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.limits import COPIES_MAX, DATA_STRIPS, PARITY_STRIPS_MAX
 
-UNIT_SHIFT = 12  # of the stripe unit that new volumes get: one block of a guest and of the store
+UNIT_SHIFT = 12  # log2 of the stripe unit of new volumes: one block of a guest and of the store
 UNIT_SHIFT_MAX = 16  # sixteen such units are the smallest object
 
 _TEXT = re.compile(r"(\d{1,3})(?::(\d{1,3}))?", re.ASCII)
 
 
 def data_strips(policy: int) -> int:
-    """d of a policy byte; 1 for replication, where every copy is the data."""
+    """The number of data shards of a policy byte; 1 for replication."""
     return (policy >> 4) * 2 if policy else 1
 
 
 def parity_strips(policy: int) -> int:
-    """p of a policy byte; 0 for replication."""
+    """The number of parity shards of a policy byte; 0 for replication."""
     return policy & 0x0F
 
 
@@ -36,15 +36,15 @@ def policy_byte(data: int, parity: int) -> int:
 
 
 def redundancy_text(copies: int, policy: int) -> str:
-    """``2``, or ``4:2`` for an erasure code; also of what no volume can have."""
+    """``2``, or ``4:2`` for an erasure code. It also formats numbers that no volume can have."""
     return f"{data_strips(policy)}:{parity_strips(policy)}" if policy else str(copies)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyPolicy:
-    """``copies`` shards: whole copies when ``policy`` is 0, else the strips of the erasure code in that byte.
+    """A redundancy: ``copies`` replicas if ``policy`` is 0, otherwise the shards of the erasure code in that byte.
 
-    ``CopyPolicy(0, 0)`` stands for "not said", as in requests that want the cluster's default.
+    ``CopyPolicy(0, 0)`` stands for "unspecified", as in requests that want the cluster's default.
 
     :param unit_shift: log2 of the stripe unit of data objects; 0 for the plugin's own layout, such as stripes of 512
         bytes. Only the nodes know it (``VdiState``): neither the text nor a client's request has it.
@@ -69,7 +69,7 @@ class CopyPolicy:
 
     @classmethod
     def parse(cls, text: str) -> CopyPolicy:
-        """What ``-c`` takes: ``3`` (1 to 31 copies) or ``4:2`` (data:parity).
+        """Parses the argument of ``-c``: ``3`` (1 to 31 copies) or ``4:2`` (data:parity).
 
         :raises ConfigError: anything else.
         """
@@ -84,17 +84,17 @@ class CopyPolicy:
 
     @property
     def erasure(self) -> bool:
-        """Shards are strips, not copies."""
+        """Whether it is an erasure code."""
         return self.policy != 0
 
     @property
     def data(self) -> int:
-        """How many shards must be had to know the content: d, or 1."""
+        """The number of shards needed to read an object: its data shards, or 1 for replication."""
         return data_strips(self.policy)
 
     @property
     def parity(self) -> int:
-        """How many shards may be lost: p, or copies - 1."""
+        """The number of shards that may be lost: the parity shards, or copies - 1."""
         return self.copies - self.data
 
     def __str__(self) -> str:

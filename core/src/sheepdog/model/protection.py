@@ -29,7 +29,7 @@ class LastGood(NamedTuple):
 
 
 def unpack_last_good(text: str | None) -> LastGood | None:
-    """From a setting; ``None`` if there is none, or it is not understood."""
+    """Parses the text of a setting; ``None`` if there is none, or it is invalid."""
     try:
         fields = json.loads(text or "")
         return LastGood(float(fields["time"]), str(fields["where"]))

@@ -1,4 +1,4 @@
-"""How much a volume may ask for: ``dog vdi limit``. Kept as a setting (``model.settings``)."""
+"""The I/O limit of a volume (``dog vdi limit``), which is stored as a setting (``model.settings``)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from sheepdog.errors import ProtocolError
 from sheepdog.model.sizes import format_size, parse_size
 
-BURST_S = 0.1  # unless said; less, and whoever waits loses what a sleeping event loop does not notice
+BURST_S = 0.1  # the default; with less, a throttled client loses the credit that accrues while the event loop sleeps
 BURST_S_MIN = 0.01
 BURST_S_MAX = 24 * 3600.0
 PER_SECOND_MAX = 1 << 50
@@ -27,7 +27,7 @@ _DURATION = re.compile(rf"([0-9]+(?:\.[0-9]+)?)\s*({'|'.join(_SECONDS)})", re.IG
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """Requests and bytes per second, 0 for as many as there are. What was not used is saved up for ``burst_s``."""
+    """Requests and bytes per second; 0 means unlimited. Unused credit accumulates for up to ``burst_s``."""
 
     iops: int = 0
     bandwidth: int = 0
@@ -47,9 +47,9 @@ class Rate:
 
 
 def unpack_rate(text: str | None) -> Rate:
-    """Of a setting.
+    """Parses the text of a setting.
 
-    :raises ProtocolError: it has none.
+    :raises ProtocolError: it is not a limit.
     """
     if text is None:
         return Rate()
@@ -72,7 +72,7 @@ def imposed_rate(text: str | None) -> Rate:
 
 
 def parse_iops(text: str) -> int | None:
-    """``500``, ``20k``; 0 or ``none`` for no limit. ``None``: it is no number."""
+    """Parses ``500`` or ``20k``; 0 or ``none`` means no limit. Returns ``None`` if the text is invalid."""
     word = text.strip().lower()
     if word in ("none", "unlimited", "off"):
         return 0
@@ -91,6 +91,6 @@ def parse_bandwidth(text: str) -> int | None:
 
 
 def parse_seconds(text: str) -> float | None:
-    """``10``, ``10s``, ``500ms``, ``2m``, ``1h``, ``7 days``; ``None``: it is no duration."""
+    """Parses ``10``, ``10s``, ``500ms``, ``2m``, ``1h`` or ``7 days``. Returns ``None`` if the text is invalid."""
     match = _DURATION.fullmatch(text.strip())
     return float(match[1]) * _SECONDS[match[2].lower()] if match else None

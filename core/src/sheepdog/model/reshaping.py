@@ -20,7 +20,7 @@ class Pass(IntEnum):
 
 
 def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPolicy:
-    """Two codes or stripe units would use the same keys for different shards, so a move leads through these."""
+    """The replication that a move passes through, because two codes or stripe units would share shard keys."""
     parity = max(parity_strips(code.policy) for code in (wanted, *codes))
     return CopyPolicy(min(parity + 1, wanted.copies))
 
@@ -28,8 +28,8 @@ def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPol
 class Intent(NamedTuple):
     """The work that a volume waits for.
 
-    :param token: random; it tells this work from earlier and later work on the same volume. That of a move ends with
-        the former redundancy, because release 1.2 would reject a third field.
+    :param token: random; it distinguishes this work from earlier and later work on the same volume. That of a move ends
+        with the former redundancy, because release 1.2 would reject a third field.
     :param redundancy: the one that the volume and its snapshots are to have; ``None`` if it is only flattened.
     """
 
@@ -79,7 +79,7 @@ class Intent(NamedTuple):
         return f"{'flatten' if self.redundancy is None else 'move'}-{self.token}"
 
     def job_text(self, name: bytes) -> str:
-        """What the job is called."""
+        """The description of the job."""
         shown = name.decode(errors="replace")
         return (
             f"flattening of {shown}" if self.redundancy is None else f"move of {shown} to redundancy {self.redundancy}"

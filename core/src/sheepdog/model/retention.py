@@ -1,4 +1,4 @@
-"""Which of many snapshots or backups are kept: the last one of each of the newest hours, days, weeks and so on."""
+"""Selects the snapshots or backups to keep: the last one of each of the newest hours, days, weeks and so on."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PERIODS: dict[str, Callable[[time.struct_time], Hashable]] = {
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """So many periods of each kind. ``last``: the newest ones whatever their time."""
+    """The number of periods of each kind to keep. ``last`` keeps the newest snapshots, whatever their times."""
 
     last: int = 0
     hourly: int = 0
@@ -37,11 +37,11 @@ class Retention:
 
     @property
     def shortest_period(self) -> str | None:
-        """How often there must be a snapshot for what is to be kept; ``None`` if no period is named."""
+        """The shortest period that is kept, which needs a snapshot each; ``None`` if no period is kept."""
         return next((period for period in _PERIODS if getattr(self, period)), None)
 
     def kept(self, times: Iterable[float]) -> set[float]:
-        """Those of the times (seconds since 1970) whose snapshots stay.
+        """Returns the times (seconds since 1970) of the snapshots to keep.
 
         The times come in the order in which the snapshots were made, which a wrong clock does not change. So the last
         one stays with any rule.

@@ -1,18 +1,18 @@
-"""Consistent hashing: which nodes, and which disks of a node, hold an object.
+"""Consistent hashing: which nodes, and which disks of a node, store an object.
 
-Every node owns ``vnodes`` positions on a circle of 64-bit numbers. The first holder of an object is the owner of the
-first position at or after the hash of its oid; the further holders are found by walking on clockwise, skipping every
-position whose zone is taken already. So a node that comes or goes moves only the objects of the arcs it takes or
-leaves. See docs/reference/data-model.md#placement.
+Every node owns ``vnodes`` positions on a circle of 64-bit numbers. An object's primary is the owner of the first
+position at or after the hash of its oid. Its other replica nodes (``holders``) are found by walking clockwise from
+there, skipping each position whose zone is already used. A node that joins or leaves thus moves only the objects of its
+own arcs. See docs/reference/data-model.md#placement.
 
-Where vnodes belong to disks, each disk of a node has positions of its own, in proportion to its size. The ring inside
-the node has the same positions, so an object lies on the disk that its node was chosen by, and a disk that comes or
-goes moves only what lies in its arcs, to or from other nodes for the most part.
+Where vnodes belong to disks, each disk has its own positions, in proportion to its size. The ring inside the node has
+the same positions, so an object is stored on the disk whose position selected its node. Adding or removing a disk moves
+only the objects of its arcs, mostly to or from other nodes.
 
-A ring never changes; a new epoch makes a new one. What is asked is remembered: holders depend only on the position
-where the walk starts, so walks are kept per position, and the answer per oid on top of that. The positions are sorted
-when somebody asks for them first, and rings of the same storing nodes have them, and what is remembered, in common: a
-gateway that comes or goes changes no placement, and costs the others next to nothing.
+A ring is immutable, and each epoch has a new one. The replica nodes depend only on the position where the walk starts,
+so walks are cached by position, and results also by oid. The positions are sorted on first use. Rings with the same
+storage nodes share the positions and the caches, so a gateway-only node that joins or leaves changes no placement, and
+costs the other nodes almost nothing.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 from sheepdog.model.ordering import in_order
 
-ZONES_MAX = 31  # zones beyond are not counted, because no object has more holders
-CACHE_OIDS_MAX = 1 << 17  # holders remembered per ring and number of copies, about 20 MiB when full
-DISK_POSITION_BYTES = 16 << 20  # of disk space for one position on the ring of disks
+ZONES_MAX = 31  # further zones are not counted, because no object has more replicas or shards
+CACHE_OIDS_MAX = 1 << 17  # cached placements for each ring and number of copies; about 20 MiB when full
+DISK_POSITION_BYTES = 16 << 20  # disk space for one position on the ring of disks
 
 _FLOAT = Struct("<f")
 _U64 = 1 << 64
@@ -43,19 +43,19 @@ T = TypeVar("T")
 
 
 def _identity(node: NodeId) -> bytes:
-    """What the positions of a node are made of."""
+    """The bytes from which the positions of a node are hashed."""
     return node.address + node.port.to_bytes(2, "little")
 
 
 @lru_cache(maxsize=8192)
 def _node_positions(identity: bytes, count: int) -> tuple[int, ...]:
-    """Positions of one node. Kept between rings: most nodes are the same in the next epoch."""
+    """The positions of one node. They are cached across rings, because most nodes stay for the next epoch."""
     return hash_chain(sd_hash(identity), count)
 
 
 @lru_cache(maxsize=8192)
 def _disk_positions(identity: bytes, disk: int, count: int) -> tuple[int, ...]:
-    """Positions of one disk of a node, where vnodes belong to disks. Kept like those of nodes."""
+    """The positions of one disk of a node, where vnodes belong to disks. They are cached like those of nodes."""
     return hash_chain(_disk_start(identity, disk), count)
 
 
@@ -64,7 +64,7 @@ def _disk_start(identity: bytes, disk: int) -> int:
 
 
 def positions_of(node: Node) -> tuple[int, ...]:
-    """Where the node stands, unless somebody else stands there already."""
+    """The node's positions on the ring, before collisions with other nodes are resolved."""
     identity = _identity(node.id)
     if not node.disks:
         return _node_positions(identity, node.vnodes)
@@ -72,10 +72,11 @@ def positions_of(node: Node) -> tuple[int, ...]:
 
 
 def _owners(places: Sequence[tuple[Sequence[int], T]]) -> dict[int, T]:
-    """Who owns each position.
+    """Maps each position to its owner.
 
-    The original aborts on two vnodes at one position; stepping aside is the same on every node, because all build the
-    ring in the same order. Rings of large disks have a million positions, and hardly ever two in one place.
+    The original aborts if two vnodes collide. Here the later one takes the next free position, which gives the same
+    result on every node, because all build the ring in the same order. Rings of large disks have a million positions
+    and hardly ever a collision.
     """
     owners: dict[int, T] = {}
     for positions, owner in places:
@@ -93,7 +94,7 @@ def _owners(places: Sequence[tuple[Sequence[int], T]]) -> dict[int, T]:
 
 
 def _disk_key(path: str) -> bytes:
-    """What the positions of a disk are made of: its path as given, without trailing slashes."""
+    """The bytes from which the positions of a disk are hashed: its path as given, without trailing slashes."""
     return (path.rstrip("/") or "/").encode("utf-8", "surrogateescape")
 
 
@@ -107,7 +108,7 @@ def node_disk(path: str, space: int) -> NodeDisk:
 
 
 class _Circle:
-    """The positions of some storing nodes, and what was asked about them."""
+    """The positions of a set of storage nodes, and the caches of lookups in them."""
 
     __slots__ = ("__weakref__", "caches", "owners", "positions", "walks")
 
@@ -119,7 +120,7 @@ class _Circle:
         self.walks: dict[tuple[int, int], tuple[Node, ...]] = {}
 
 
-# By the records of the nodes: these say all that there is to know, also what does not count for equality.
+# The keys are packed node records, which also contain the fields that do not count for equality.
 _circles: WeakValueDictionary[tuple[bytes, ...], _Circle] = WeakValueDictionary()
 
 
@@ -277,7 +278,7 @@ def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool, classes
 
 
 class DiskRing:
-    """Says which of a node's disks stores an object. Immutable.
+    """Computes which of a node's disks stores an object. Immutable.
 
     :param disks: pairs of the path as the operator gave it and the recorded size in bytes. Trailing slashes are
         ignored.

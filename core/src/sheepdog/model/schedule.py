@@ -1,6 +1,6 @@
-"""What is to be done again and again, and when: snapshots of volumes, or a command of dog. Kept as a setting.
+"""Schedules of recurring snapshots or ``dog`` commands. Each is stored as a setting.
 
-Times are those on the wall where the sheep runs: half past two is half past two in summer, too.
+Times are local wall-clock times on the sheep's host, so 02:30 stays 02:30 during daylight saving time.
 """
 
 from __future__ import annotations
@@ -34,8 +34,11 @@ COMMANDS = (
     ("backup", "run"), ("backup", "check"), ("backup", "forget"), ("vdi", "mirror"), ("vdi", "check"),
     ("cluster", "check"), ("cluster", "reweight"), ("node", "scrub"),
 )  # fmt: skip
-"""What the cluster runs by itself. Whoever may change the cluster may schedule it, and must not get the hosts by that:
-nothing is here that writes what somebody wants into their files."""
+"""The ``dog`` commands that can be scheduled.
+
+Any administrator of the cluster may schedule them, and must not gain control of the hosts that way. So none of them
+writes arbitrary content to a host's files.
+"""
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _AT = re.compile(r"(?:([a-z]+|[0-9]{1,2})\s+)?([0-9]{1,2})?:([0-9]{2})", re.IGNORECASE)
@@ -43,7 +46,7 @@ _AT = re.compile(r"(?:([a-z]+|[0-9]{1,2})\s+)?([0-9]{1,2})?:([0-9]{2})", re.IGNO
 
 @dataclass(frozen=True, slots=True)
 class At:
-    """When in the period: ``day`` of the week (0 is Monday) or of the month (1 to 28)."""
+    """A time within the period. ``day`` is the day of the week (0 is Monday) or of the month (1 to 28)."""
 
     minute: int = 0
     hour: int = 0
@@ -51,7 +54,7 @@ class At:
 
 
 def parse_at(text: str, every: str) -> At | None:
-    """``02:30``; ``sun 02:30`` in a week, ``15 02:30`` in a month, ``:30`` in an hour. ``None``: no such time."""
+    """Parses ``02:30``, ``sun 02:30`` (weekly), ``15 02:30`` (monthly) or ``:30`` (hourly); ``None`` if invalid."""
     match = _AT.fullmatch(text.strip())
     if match is None:
         return None
@@ -101,16 +104,17 @@ def time_in(text: str | None, every: str) -> At:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """
-    :param every: one of ``PERIODS``, or seconds.
-    :param since: when it was made; what was due before is not missed.
-    :param command: words behind ``dog``; without it there are snapshots of the volumes that the schedule's name means,
-        or of those with the ``labels``.
-    :param together: they are of one moment.
-    :param skip: what was missed by more than a quarter of an hour is not made up for.
-    :param tenant: the ``key`` of the scope whose tenant has made it; empty for an operator's schedule.
-    :param quota_bytes: of that scope, if it has no token. A token's present quota applies instead.
-    :param by_token: it runs only while the scope has a valid token.
+    """A schedule of snapshots or of a command.
+
+    :param every: one of ``PERIODS``, or a number of seconds.
+    :param since: when the schedule was created. Earlier due times do not count as missed.
+    :param command: the arguments of ``dog``. If it is empty, the schedule takes snapshots of the volumes that its name
+        selects, or of those with the ``labels``.
+    :param together: whether the snapshots are crash-consistent with each other.
+    :param skip: whether to skip a run that is more than 15 minutes late.
+    :param tenant: the ``key`` of the scope whose tenant has created it; empty for an operator's schedule.
+    :param quota_bytes: the quota of that scope if it has no token. Otherwise the token's current quota applies.
+    :param by_token: whether it runs only while the scope has a valid token.
     """
 
     every: str
@@ -160,15 +164,15 @@ class Schedule:
                 month, day = month + 1, at.day or 1
             else:
                 year, month, day = year + shift, 1, 1
-            # Of a time that comes twice when summer time ends this is always the first. mktime may give either.
+            # For a time that occurs twice when daylight saving time ends, this gives the first. mktime may give either.
             found.append((datetime(year, month, 1, at.hour, at.minute) + timedelta(days=day - 1)).timestamp())
         return found
 
 
 def unpack_schedule(text: str) -> Schedule:
-    """Of a setting.
+    """Parses the text of a setting.
 
-    :raises ProtocolError: it has none.
+    :raises ProtocolError: it is not a schedule that this release supports.
     """
     try:
         fields = json.loads(text)
@@ -182,7 +186,7 @@ def unpack_schedule(text: str) -> Schedule:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """How a schedule got on. ``due``: what was done last, 0 for nothing yet; ``error``: why the next is not."""
+    """The state of a schedule. ``due`` is the due time of its last run, or 0. ``error`` is why the next one fails."""
 
     due: float = 0.0
     ended: float = 0.0
@@ -194,7 +198,7 @@ class Run:
 
 
 def unpack_run(text: str | None) -> Run:
-    """Of a setting; one that is not understood is as good as none."""
+    """Parses the text of a setting. An invalid text counts as none."""
     try:
         fields = json.loads(text or "{}")
         return Run(float(fields.get("due", 0)), float(fields.get("ended", 0)), str(fields.get("error", "")))
@@ -217,7 +221,7 @@ def refusal(command: str) -> str | None:
 
 
 def tag_of(due: float, suffix: str = "") -> str:
-    """Of the snapshots that are made for that time."""
+    """The tag of the snapshots that are due at that time."""
     form = _MINUTE if due % 60 == 0 else _SECOND
     return time.strftime(form, time.gmtime(due)) + suffix
 
@@ -242,7 +246,7 @@ def labelled_name(wanted: Mapping[str, str], prefix: str = "") -> str:
 
 
 def is_pattern(name: str) -> bool:
-    """It can mean several volumes."""
+    """Whether the name is a pattern, which can match several volumes."""
     return any(mark in name for mark in "*?[")
 
 
@@ -252,5 +256,5 @@ def is_selector(name: bytes) -> bool:
 
 
 def pattern(name: str) -> re.Pattern[str]:
-    """What the names match that are meant: as in a shell, letter case counts."""
+    """Compiles a shell pattern for volume names. It is case-sensitive."""
     return re.compile(translate(name))

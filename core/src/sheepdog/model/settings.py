@@ -10,7 +10,7 @@ T = TypeVar("T")
 NAME_BYTES_MAX = 255
 TEXT_BYTES_MAX = 4096
 TOTAL_BYTES_MAX = 32 << 20
-CHANGE_BYTES_MAX = 64 * 1024  # of names and texts that are changed at once
+CHANGE_BYTES_MAX = 64 * 1024  # the size of the names and texts in one atomic change
 
 LABELS = "labels"
 LIMIT = "limit"
@@ -19,15 +19,17 @@ WRITE_BACK, WRITE_THROUGH = "write-back", "write-through"
 REPLICATED_ONLY = "Write-back caching needs a replicated volume, not an erasure-coded one"
 SCHEDULE = "schedule"  # snapshots; named by the volume, or by a pattern of names
 TASK = "task"  # commands of dog that are scheduled
-RUN = "-run"  # behind the two: how the one of that name got on
+RUN = "-run"  # suffix of those two subjects: the state of the schedule of that name
 INCOMPLETE = "incomplete"
-"""Why nobody can open the volume now, as it follows on its name: ``is being restored from a backup``. Behind
-``DETAILS`` stands what only whoever fills it understands."""
+"""Why the volume cannot be opened now, in words that follow its name: ``is being restored from a backup``.
+
+The text after ``DETAILS`` is private to the program that fills the volume.
+"""
 DETAILS = "\n"
 STREAM_RESTORE = "is being restored from a stream"  # the one such note that a rollback removes
 
-RENAMING = "renaming"  # a volume's name -> the one that it is getting
-RENAMED = "renamed"  # a volume's name -> numbers that its hash does not lead to
+RENAMING = "renaming"  # a volume's name -> the name that it is being renamed to
+RENAMED = "renamed"  # a volume's name -> its vids that probing from the name's hash does not find
 FORMER = "former"  # a name that no volume has any more -> the one that it was changed to
 
 TRASH_RETENTION = "trash-retention"  # one setting with an empty name: seconds
@@ -41,9 +43,9 @@ TOKEN = "token"  # the name of a token of the REST API -> its digest and what it
 HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
 
 MAINTENANCE = "maintenance"  # a sheep's address -> as ``model.hosts.Maintenance`` packs it
-DRAINING = "draining"  # a sheep's address -> the ``drain_zones`` that it is to announce
+DRAINING = "draining"  # a sheep's address -> the ``drain_zones`` that it must announce
 DRAINING_DISK = "draining-disk"  # a sheep's address -> the path of the disk that it is to empty and unplug
-REMOVED = "removed"  # named by the address of a sheep that nobody expects back
+REMOVED = "removed"  # named by the address of a sheep that the cluster does not expect to return
 IDENTITY = "identity"  # the id of a volume, as ``model.stable_ids`` describes it
 BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
 MIRRORED = "mirrored"  # its last complete mirror state, likewise
@@ -74,23 +76,23 @@ OF_TENANTS_VOLUMES = (TENANT_BYTES, TENANT_LABELS, TENANT_CACHE, TENANT_HOSTS)
 
 SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED, MOVING, FLATTENING)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
-"""Subjects whose names are volumes: they go with them. A schedule whose name is a selector does not."""
+"""The subjects whose rows are named by a volume, and follow it. A schedule named by a selector does not."""
 
 ANY_VOLUME = -1  # in place of an expected vid: some working volume has the name
 
 
 class Setting(NamedTuple):
-    """A text, or ``None`` where there was one. The higher version of two is the later one."""
+    """A setting's text, or ``None`` if it was removed. A higher version is newer."""
 
     version: int
     text: str | None
 
 
 class Change(NamedTuple):
-    """A setting that is wanted.
+    """A requested change of a setting.
 
-    :param text: ``None`` for none.
-    :param version: the one that it replaces, 0 if there must be none, ``None`` for whatever there is.
+    :param text: ``None`` removes the setting.
+    :param version: the version that it replaces; 0 if the setting must not exist, ``None`` for any version.
     """
 
     subject: str

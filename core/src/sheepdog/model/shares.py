@@ -1,4 +1,4 @@
-"""How much of what all callers share one tenant may use (docs/tenants.md#the-share)."""
+"""The share of a tenant: how much it may use of the resources of the cluster (docs/tenants.md#the-share)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WARNING_PERCENT = 80
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """A tenant's use of one thing that all callers share (since API 1.4)."""
+    """A tenant's use of one resource that all callers share (since API 1.4)."""
 
     held: int
     """How many it has now. For volume ids, how many it has ever taken."""

@@ -11,7 +11,7 @@ MiB = 1 << 20
 U64 = 1 << 64
 
 SECTOR_BYTES = 512
-PLAIN_BYTES_MIN = 1024  # a smaller bare number has lost its unit
+PLAIN_BYTES_MIN = 1024  # a smaller number without a unit is probably a mistake
 
 _SIZE = re.compile(r"([-+]?)([0-9]+)?(?:([.,])([0-9]*))?\s*(?:([KMGTP])i?B?|B)?", re.IGNORECASE)
 _BYTES = re.compile(r"[0-9.,]\s*B?\s*\Z", re.IGNORECASE)
@@ -24,11 +24,11 @@ COMMA_HINT = "A comma is a decimal separator (1,5T); thousands separators are no
 
 
 def parse_size(text: str) -> int | None:
-    """Bytes meant by a number with an optional fraction and unit; None if it is none.
+    """Parses a number with an optional fraction and unit into bytes; None if the text is invalid.
 
     Units are powers of 1024, as in what dog prints: ``20G``, ``20GB``, ``20Gi``, ``20 GiB``. The fraction may follow a
-    comma, unless that can be one between thousands (``1,500``). A negative number wraps to a huge one, which every
-    limit then refuses.
+    comma, unless the comma could be a thousands separator (``1,500``). A negative number wraps to a huge one, which
+    every limit then refuses.
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
@@ -46,15 +46,15 @@ def parse_size(text: str) -> int | None:
 
 
 def whole_sectors(size: int) -> int:
-    """The size, or the next larger one that a disk can have."""
+    """Rounds the size up to whole sectors."""
     return -(-size // SECTOR_BYTES) * SECTOR_BYTES
 
 
 def doubt(text: str, size: int) -> str | None:
-    """Why the size of a volume, typed as ``text``, is hardly meant, and what to type instead; None if it is fine.
+    """A message if the volume size ``text`` is probably a mistake, with what to type instead; otherwise None.
 
-    Only bare numbers that look like gigabytes are doubted: who writes a unit, B among them, means what stands there,
-    and scripts make volumes of any number of bytes, of a single one too.
+    Only numbers without a unit that look like gigabytes are rejected. A size with a unit, including B, is taken
+    literally, and scripts create volumes of any number of bytes, even of one.
     """
     typed = text.strip()
     if not typed[-1:].isdigit() or not 1 < size < PLAIN_BYTES_MIN:
@@ -66,7 +66,7 @@ def doubt(text: str, size: int) -> str | None:
 
 
 def disk_bytes(text: str, size: int) -> int:
-    """The size, typed as ``text``, for a volume: ``1.1G`` is no whole number of sectors, and rounded up to one."""
+    """The size for a volume. One with a unit larger than a byte, such as ``1.1G``, is rounded up to whole sectors."""
     return size if _BYTES.search(text) else whole_sectors(size)
 
 

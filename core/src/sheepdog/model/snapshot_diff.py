@@ -2,7 +2,8 @@
 
 Objects of snapshots never change, so two maps that name the same owner have the same content there, whatever happened
 between the two snapshots. Where the owners differ, the caller asks the cluster about the two objects (CHANGED_RANGES)
-and passes the answer in. All results are in the offsets that a guest sees, and may name too much but never too little.
+and passes the answer in. All results are in the offsets that a guest sees, and may include unchanged ranges, but never
+omit changed ones.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class Survey:
         return tuple(next((voters.split(",") for voters in lists if voters), ()))
 
     def raft_addresses(self, without: Collection[NodeId] = ()) -> list[str]:
-        """Of the members that vote or could vote."""
+        """The Raft addresses of the members that vote or could vote."""
         found = (one["driver"].get("answers_at") for node, one in self.health.items() if node not in without)
         return sorted(filter(None, found))
 
@@ -77,7 +77,7 @@ class Survey:
 
     @property
     def space(self) -> dict[NodeId, NodeSpace]:
-        """Of the members that have disks."""
+        """The space of each member that has disks."""
         disks = {node: one["disks"].values() for node, one in self.health.items() if one["disks"]}
         return {
             node: NodeSpace(sum(size - free for size, free in its), sum(size for size, _ in its))
@@ -85,6 +85,6 @@ class Survey:
         }
 
     def has_data(self, node: NodeId) -> bool:
-        """Whether the node can be counted on for what it has stored. One that rebuilds a disk cannot."""
+        """Whether the node reliably has the data that it has stored. One that is rebuilding a disk does not."""
         recovery = self.health[node]["recovery"] if node in self.health else None
         return recovery is not None and not (recovery["unfinished"] and recovery.get("lacking", True))

@@ -18,20 +18,20 @@ class TagIndex:
         self._keys: list[bytes] = []
 
     def learn(self, vid: int, tag: bytes) -> None:
-        """A snapshot has this tag, which contains no NUL."""
+        """Records the tag of a snapshot. A tag contains no NUL."""
         if vid in self.unread:
             self.unread.remove(vid)
             key = self._key_of[vid] = tag + b"\0" + vid.to_bytes(3)
             insort(self._keys, key)
 
     def forget(self, vid: int) -> None:
-        """The vid is no snapshot any more."""
+        """Removes a vid that is no longer a snapshot."""
         self.unread.discard(vid)
         if (key := self._key_of.pop(vid, None)) is not None:
             del self._keys[bisect_left(self._keys, key)]
 
     def vids(self, tag: bytes) -> Iterator[int]:
-        """The snapshots that are known to have the tag. Do not await meanwhile."""
+        """The snapshots that are known to have the tag. Do not await while iterating."""
         for at in range(bisect_left(self._keys, tag + b"\0"), len(self._keys)):
             if self._keys[at][:-4] != tag:
                 return

@@ -1,4 +1,4 @@
-"""The health findings about names, shares and the room for settings (docs/tenants.md)."""
+"""The health findings about names, shares and the space for settings (docs/tenants.md)."""
 
 from __future__ import annotations
 

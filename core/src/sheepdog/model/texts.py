@@ -1,4 +1,4 @@
-"""Refuses text that cannot be stored or sent: half of a UTF-16 character, which JSON and Python both allow."""
+"""Refuses text that cannot be stored or sent: a lone UTF-16 surrogate, which JSON and Python both allow."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from sheepdog.errors import InvalidParameters
 
 
 def check_texts(value: object) -> None:
-    """Every string in the value, its lists and its maps can be encoded. The error does not quote it: it may be secret.
+    """Checks that every string in the value, its lists and its maps can be encoded as UTF-8.
 
-    :raises InvalidParameters: one cannot.
+    :raises InvalidParameters: one cannot. The message does not quote it, because it may be secret.
     """
     rest = [value]
     while rest:

@@ -17,7 +17,7 @@ class Moment(NamedTuple):
 
 
 def pack_time(unix_time: float) -> int:
-    """The form of ``unix_time`` (seconds since 1970), to the microsecond."""
+    """Converts ``unix_time`` (seconds since 1970) to the 64-bit form, to the microsecond."""
     microseconds = round(unix_time * 1_000_000)
     seconds, rest = divmod(microseconds, 1_000_000)
     return (seconds & 0xFFFFFFFF) << 32 | rest * 1000

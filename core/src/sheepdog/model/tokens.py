@@ -27,7 +27,7 @@ class Token:
 
     name: str
     role: Literal["administrator", "client"]
-    """An administrator may change what is in the scope, and a client may only look at it."""
+    """An administrator may change what is in the scope, and a client may only read it."""
     prefix: str
     labels: dict[str, str]
     quota_bytes: int | None
@@ -37,7 +37,7 @@ class Token:
     bandwidth_max: int = 0
     """Likewise, in bytes per second."""
     redundancies: tuple[str, ...] = ()
-    """Those that its new volumes may have; empty for any."""
+    """The redundancies that its new volumes may have; empty for any."""
     disk_classes: tuple[str, ...] = ()
     """Likewise; ``any`` stands for no class."""
     expires: float | None = None
@@ -54,7 +54,7 @@ class Token:
         )  # fmt: skip
 
     def is_expired(self, now: float) -> bool:
-        """Whether its time is over."""
+        """Whether the token has expired."""
         return self.expires is not None and self.expires <= now
 
 

@@ -75,7 +75,8 @@ def retention_of(text: str | None) -> int:
 def parse_retention(text: str) -> int:
     """The seconds of a retention time such as ``7d``; 0 for ``off``.
 
-    :raises ConfigError: it is invalid. A number without a unit is, because it could mean days as well as seconds.
+    :raises ConfigError: it is invalid. That includes a number without a unit, because it could mean days as well as
+        seconds.
     """
     word = text.strip().lower()
     if word in ("off", "none", "no", "0"):

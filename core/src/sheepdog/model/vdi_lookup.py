@@ -1,15 +1,13 @@
-"""From a VDI's name to its number: open addressing with linear probing over 2^24 numbers.
+"""Finds a VDI's vid from its name, by open addressing with linear probing over 2^24 numbers.
 
-All VDIs of one name stand in a run of used numbers that starts at the hash of the name, mixed with others that
-collided; numbers are never given back, so the run never shrinks. The search goes down from the end of the run and
-therefore meets the newest member of a name first. The free number behind the run is what the next VDI of that name
-gets.
+All VDIs of one name are in a run of used numbers that starts at the hash of the name, mixed with colliding ones.
+Numbers are never freed, so the run never shrinks. The search goes down from the end of the run, and therefore finds the
+newest VDI of a name first. The next VDI of that name gets the free number after the run. If vids are recycled, runs
+have gaps, so the search examines every used number, and the next VDI gets the lowest free one. See
+docs/reference/data-model.md#names-and-lookup.
 
-With recycling of vids runs have gaps: every used number is looked at, and the lowest free one is given next.
-See docs/reference/data-model.md#names-and-lookup.
-
-``lookup`` is a generator so that it can be driven by async and by plain code: it yields the number of each inode it
-must see and is sent the header.
+``lookup`` is a generator, so that both async and blocking code can drive it. It yields the vid of each inode that it
+needs, and is sent the header.
 """
 
 from __future__ import annotations
@@ -47,8 +45,8 @@ class LookupResult:
     :param header: of ``vid``, ``None`` when that is 0.
     :param free: the number for the next VDI of this name; 0 when none is free.
     :param next_snap_id: the snap_id of the next VDI of this name (of a lookup without tag and snapshot id).
-    :param unreadable: why the inode cannot be read. ``header`` then tells what the volume table knows: name, snapshot
-        id, redundancy.
+    :param unreadable: why the inode cannot be read. ``header`` then has what the volume table knows: name, snapshot id,
+        redundancy.
     """
 
     outcome: LookupOutcome
@@ -86,15 +84,15 @@ def lookup(
     recycle: bool = False,
     strays: Sequence[int] = (),
 ) -> Generator[Vid, InodeHeader, LookupResult]:
-    """Which VDI a name, tag and snapshot id mean. Yields each vid whose header it must see.
+    """Finds the VDI with a name, tag and snapshot id. Yields each vid whose header it needs.
 
     Without tag and snapshot id the working VDI is meant. With both, either may match. An error thrown into the
     generator ends the lookup, so a header that cannot be read is never taken for "no such VDI".
 
-    :param in_use: numbers ever given to a VDI (with recycling: not given back yet).
+    :param in_use: numbers ever given to a VDI (with recycling: not freed yet).
     :param deleted: numbers of deleted VDIs.
     :param recycle: the cluster was formatted with recycling of vids.
-    :param strays: further numbers where VDIs of that name may be: it was given to them later.
+    :param strays: further numbers of VDIs that may have been renamed to that name.
     """
     candidates: Iterator[int]
     free: int | None
@@ -113,7 +111,7 @@ def lookup(
 
     wants_snapshot = bool(tag) or snap_id != 0
     if strays:
-        # Which of them is the newest is not for their numbers to say.
+        # After a rename, the order of the vids does not show which is the newest.
         found = []
         for vid in dict.fromkeys((*strays, *candidates)):
             header = yield Vid(vid)

@@ -1,6 +1,7 @@
-"""What every node knows of every VDI without reading its inode: redundancy, object size, read-only or not, and the
-lock. Sheep of this project also know what it is called, so that a volume has a name while nobody can read its inode;
-that is said beside the 1428 bytes of the state (``daemon/cluster/messages.py``), never in them.
+"""What every node knows of every VDI without reading its inode: redundancy, object size, read-only flag and lock.
+
+Unlike the original's, our nodes also know its name, so that a volume has a name while its inode is unreadable. The name
+is sent beside the 1428 bytes of the state (``daemon/cluster/messages.py``), never in them.
 
 Locks belong to the sheep that a client talked to (a node id), and exist only in clusters formatted with ``-l``. A
 shared lock lets several gateways serve one VDI: at most one participant is *modified* (its cached inode is newer than
@@ -66,13 +67,13 @@ class VdiState:
     """The state of one VDI.
 
     :param vid: 0 < vid < 2^24.
-    :param copies: shards of a data object; wins over the inode's number.
+    :param copies: shards of a data object; it overrides the inode's number.
     :param snapshot: data objects are read-only.
-    :param owner: holder of a normal lock, ``None`` otherwise.
+    :param owner: the node that has a normal lock, ``None`` otherwise.
     :param participants: of a shared lock, in order of joining; at most 31.
-    :param name: empty when it is deleted, or nobody who knows has said it yet. Not part of the bytes.
-    :param snap_id: with ``name``, as in the inode; without one it says that the volume was deleted by the last that was
-        heard of it. Not part of the bytes.
+    :param name: empty when it is deleted, or this node has not learned it yet. Not part of the bytes.
+    :param snap_id: with ``name``, as in the inode; a value without a name means that the volume was last known as
+        deleted. Not part of the bytes.
     :param anchor: the vid by which its data objects are placed, 0 for its own. The original has padding there.
     :param disk_class: the class that it was created in, which is that of its anchor. Not part of the bytes.
     :param revision: the epoch in which a move gave it its redundancy; 0 if none has. Not part of the bytes.
@@ -186,7 +187,7 @@ class VdiState:
     def lock(self, node: NodeId, kind: LockType) -> VdiState:
         """The state after ``node`` was granted the lock.
 
-        :raises VdiLocked: somebody holds it in a way that excludes this request.
+        :raises VdiLocked: a node holds it in a way that excludes this request.
         """
         if self.lock_state is LockState.LOCKED:
             raise VdiLocked(f"vdi {self.vid:x} is locked by {self.owner}")
@@ -207,7 +208,8 @@ class VdiState:
     def release(self, node: NodeId, kind: LockType, *, own: bool = False) -> VdiState:
         """The state after a release; unchanged when there was nothing of that kind to release.
 
-        As in the original, a normal lock may be released from any node, unless ``own`` says that its own is meant.
+        As in the original, a normal lock may be released from any node, unless ``own`` restricts it to that node's
+        lock.
         """
         if kind is LockType.NORMAL:
             if self.lock_state is not LockState.LOCKED or (own and self.owner != node):
@@ -232,7 +234,7 @@ class VdiState:
         return replace(self, lock_state=LockState.UNLOCKED, owner=None, participants=())
 
     def rejoined(self, node: NodeId) -> VdiState:
-        """``node`` shares the volume again after it was away, and must read the inode again before anything else."""
+        """The state after ``node`` has returned to a shared lock. It must read the inode again before any I/O."""
         if (
             self.lock_state is LockState.LOCKED
             or self.participant(node) is not None
@@ -243,9 +245,9 @@ class VdiState:
         return replace(self, lock_state=LockState.SHARED, participants=(*self.participants, fresh))
 
     def invalidate_others(self, node: NodeId) -> VdiState:
-        """``node`` is about to write map entries: it is modified, everybody else must read the inode again.
+        """Marks ``node`` as modified before it writes map entries. All other participants must read the inode again.
 
-        :raises VdiNotFound: ``node`` is no participant.
+        :raises VdiNotFound: ``node`` is not a participant.
         """
         self._require(node)
         return self._with_participants(
@@ -254,9 +256,9 @@ class VdiState:
         )
 
     def validate(self, node: NodeId) -> VdiState:
-        """``node`` has read the inode again: it and everybody who was not invalidated are shared.
+        """Marks ``node``, which has read the inode again, and all participants that are not invalidated as shared.
 
-        :raises VdiNotFound: ``node`` is no participant.
+        :raises VdiNotFound: ``node`` is not a participant.
         """
         self._require(node)
         return self._with_participants(
@@ -287,7 +289,7 @@ class VdiState:
 def unpack_vdi_states(buffer: Buffer) -> tuple[VdiState, ...]:
     """All states of a GET_VDI_COPIES reply.
 
-    :raises ProtocolError: the length is no multiple of a state's.
+    :raises ProtocolError: the length is not a multiple of a state's.
     """
     if len(buffer) % VDI_STATE_BYTES:
         raise ProtocolError(f"a list of vdi states of {len(buffer)} bytes is not a multiple of {VDI_STATE_BYTES}")

@@ -1,7 +1,7 @@
 """A set of vids, in the form that READ_VDIS sends: 2^24 bits, vid n at bit n mod 8 of byte n div 8.
 
-Few of the numbers are ever taken, and these lie together in families. So only parts that have members are kept, and
-what is done with all members, such as a copy of the set, costs as much as there are of them.
+Few vids are ever used, and those of a family are adjacent. So only the parts that have members are stored, and the cost
+of an operation on the whole set, such as a copy, is proportional to the number of members.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class VidBitmap:
             self.add(vid)
 
     def add(self, vid: int) -> None:
-        """``vid`` is in the set."""
+        """Adds ``vid`` to the set."""
         number = vid >> _PART_SHIFT
         part = self._parts.get(number)
         if part is None:
@@ -46,7 +46,7 @@ class VidBitmap:
         part[(vid & _IN_PART) >> 3] |= 1 << (vid & 7)
 
     def discard(self, vid: int) -> None:
-        """``vid`` is not in the set."""
+        """Removes ``vid`` from the set, if it is a member."""
         number = vid >> _PART_SHIFT
         part = self._parts.get(number)
         if part is not None:
@@ -55,7 +55,7 @@ class VidBitmap:
                 del self._parts[number]
 
     def clear(self) -> None:
-        """The set is empty."""
+        """Removes all members."""
         self._parts = {}
 
     def __contains__(self, vid: int) -> bool:
@@ -112,7 +112,7 @@ class VidBitmap:
         return None
 
     def update(self, other: VidBitmap) -> None:
-        """Members of ``other`` are members of this, too."""
+        """Adds the members of ``other``."""
         for number, theirs in other._parts.items():
             ours = self._parts.get(number, _EMPTY)
             merged = int.from_bytes(ours, "little") | int.from_bytes(theirs, "little")
@@ -133,7 +133,7 @@ class VidBitmap:
 
     @classmethod
     def unpack(cls, buffer: Buffer) -> VidBitmap:
-        """From a READ_VDIS reply.
+        """Parses a READ_VDIS reply.
 
         :raises ProtocolError: any other length than 2097152.
         """

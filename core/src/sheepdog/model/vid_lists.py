@@ -1,14 +1,14 @@
-"""Numbers of volumes in a few words."""
+"""A compact text form for lists of vids."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-NUMBERS_MAX = 1 << 20  # that are unpacked from one text
+NUMBERS_MAX = 1 << 20  # the most vids that are unpacked from one text
 
 
 def pack_numbers(vids: Sequence[int]) -> str:
-    """``a0-a7,c1``: snapshots have numbers in a row."""
+    """Encodes the vids as ranges, such as ``a0-a7,c1``, because snapshots have consecutive vids."""
     parts: list[list[int]] = []
     for vid in vids:
         if parts and parts[-1][1] == vid - 1:
@@ -19,7 +19,7 @@ def pack_numbers(vids: Sequence[int]) -> str:
 
 
 def unpack_numbers(text: str) -> tuple[int, ...]:
-    """What ``pack_numbers`` made; nothing of what it did not."""
+    """Reverses ``pack_numbers``. An invalid text gives no vids."""
     found: list[int] = []
     try:
         for part in filter(None, text.split(",")):
