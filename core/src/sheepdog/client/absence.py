@@ -1,4 +1,4 @@
-"""Volumes that exist and cannot be read, as sheep of this project tell of them."""
+"""Asks a sheep about volumes that exist but cannot be read. The original does not support this."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from sheepdog.wire.results import Result
 OP_VOLUMES_AWAY = extensions.VOLUMES_AWAY
 
 VIDS_AT_ONCE = 256
-ANSWER_BYTES_MAX = 4096  # for each of them
+ANSWER_BYTES_MAX = 4096  # for each vid
 
 
 def absent_vdis(call: Call, vids: Sequence[int]) -> dict[int, AbsentVdi]:
-    """Those of ``vids`` that the sheep knows a name of. An original sheep, or an older one, knows none.
+    """The records of those ``vids`` whose name the sheep knows. An original sheep, or an older one, knows none.
 
     :raises TransportError: it does not answer.
     """
     found: dict[int, AbsentVdi] = {}
     for start in range(0, len(vids), VIDS_AT_ONCE):
         some = vids[start : start + VIDS_AT_ONCE]
-        # An answer is never longer than what was sent.
+        # An answer is never longer than the request.
         response = call(
             extensions.VOLUMES_AWAY, body=pack(f"<{len(some)}I", *some).ljust(len(some) * ANSWER_BYTES_MAX, b"\0")
         )

@@ -92,14 +92,14 @@ class Call(Protocol):
 
 
 def refused(response: Response) -> RequestError:
-    """The error for an answer that is no success; its text is the one that dog prints."""
+    """The error for an unsuccessful answer, with the text that dog prints."""
     return RequestError(describe(response.result), result=response.result)
 
 
 def expect(response: Response) -> Response:
-    """The response itself.
+    """Returns the response if it is successful.
 
-    :raises RequestError: its result is no success.
+    :raises RequestError: it is not.
     """
     if response.result != Result.SUCCESS:
         raise refused(response)
@@ -114,7 +114,7 @@ class Members(NamedTuple):
 
 
 def members(call: Call) -> Members:
-    """The members. Which kind of cluster it is shows in the length of their records.
+    """The members. The length of their records shows the cluster's vnode mode.
 
     :raises RequestError: refused.
     :raises ProtocolError: the answer is malformed.
@@ -126,7 +126,7 @@ def members(call: Call) -> Members:
 
 
 def node_list(call: Call) -> tuple[Node, ...]:
-    """As ``members``, the nodes alone."""
+    """As ``members``, but returns only the nodes."""
     return members(call).nodes
 
 
@@ -136,7 +136,7 @@ def current_epoch(call: Call) -> int:
 
 
 class ClusterStat(NamedTuple):
-    """``result`` tells the status of the cluster; ``entries`` are newest first."""
+    """``result`` is the status of the cluster; ``entries`` are newest first."""
 
     result: int
     epoch: int
@@ -147,7 +147,7 @@ def epoch_log(call: Call, *, epoch: int, node_slots: int, mode: VnodeMode = Vnod
     """The epochs of the cluster with their members.
 
     :param epoch: the newest, as ``current_epoch`` gave it; it sizes the answer.
-    :param node_slots: room for nodes in each entry; doubled as often as an epoch had more.
+    :param node_slots: the node slots in each entry; they are doubled until every epoch fits.
     :param mode: as ``members`` found it.
     :raises ProtocolError: the answer is malformed.
     """
@@ -172,7 +172,7 @@ def newest_epoch(call: Call) -> tuple[int, EpochLogEntry | None]:
     response = call(Op.STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES)
     if len(response.body) < EPOCH_LOG_HEAD_BYTES:
         return response.result, None
-    # Asked without room for nodes, an original sheep may still give their number.
+    # An original sheep may report the number of nodes even if the request has no slots for them.
     head = bytearray(response.body[:EPOCH_LOG_HEAD_BYTES])
     head[20:24] = bytes(4)
     return response.result, EpochLogEntry.unpack(head)
@@ -217,7 +217,7 @@ def vid_bitmaps(call: Call) -> tuple[VidBitmap, VidBitmap]:
 
 
 def any_vid(call: Call) -> bool:
-    """Some vid was ever used since the cluster was formatted.
+    """Whether any vid has been used since the cluster was formatted.
 
     :raises RequestError: refused.
     """
@@ -247,7 +247,7 @@ class Space(NamedTuple):
 
 
 def node_space(response: Response) -> Space:
-    """What a STAT_SHEEP answer says."""
+    """Parses a STAT_SHEEP answer."""
     return Space(response.u64(32), response.u64(40))
 
 
@@ -301,7 +301,7 @@ class Disk(NamedTuple):
 
 
 def unpack_disks(body: Buffer) -> list[Disk]:
-    """What an MD_INFO answer says.
+    """Parses an MD_INFO answer.
 
     :raises ProtocolError: too short.
     """

@@ -39,7 +39,7 @@ def read_attributes(call: admin.Call, name: bytes, oids: Iterable[int]) -> dict[
 
 
 def replace_attributes(call: admin.Call, name: bytes, wanted: Mapping[bytes, bytes]) -> None:
-    """The volume has exactly these attributes. Those of a deleted volume stay under its name, so others are removed.
+    """Sets these attributes and removes all others, including those left by a deleted volume of that name.
 
     :raises RequestError: the sheep refuses one.
     """

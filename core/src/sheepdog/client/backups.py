@@ -24,7 +24,7 @@ def repository_at(states: VolumeStates, location: str) -> str:
 
 
 def record_repository(states: VolumeStates, location: str, identity: str) -> None:
-    """The cluster remembers that the repository with this id is at the location."""
+    """Records in the cluster that the repository with this id is at the location."""
     orders.change_settings(states.call, [Change(REPOSITORY, _key(location), identity)])
 
 
@@ -33,7 +33,7 @@ def _key(location: str) -> bytes:
 
 
 def record_backup(states: VolumeStates, identities: Iterable[str], time_s: float, place: str) -> None:
-    """The cluster's health report knows that the volumes with these ids have a backup of that time in ``place``."""
+    """Records for health reports that the volumes with these ids have a backup of that time in ``place``."""
     states.record(BACKED_UP, dict.fromkeys(identities, LastGood(time_s, f"to {place}")))
 
 

@@ -14,7 +14,7 @@ from sheepdog.wire.opcodes import Flag
 
 
 class FlatMap(BlockMap):
-    """2^20 entries in the inode."""
+    """A flat block map: 2^20 entries in the inode."""
 
     def __init__(self, inode: MappedInode) -> None:
         self._inode = inode

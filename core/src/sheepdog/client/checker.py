@@ -1,6 +1,6 @@
 """Compares all copies of objects and repairs them; several objects at a time, each thread with its own connections.
 
-A difference may be a write in flight, so the checker looks again, and compares only the blocks that have not changed
+A difference may be a write in flight, so the checker reads again, and compares only the blocks that have not changed
 meanwhile. The object's primary decides in the object's queue whether a replica is replaced or a shard rebuilt. The
 original's sheep cannot do that for shards, so there the checker writes the shard itself, as the original's dog does.
 """
@@ -34,15 +34,15 @@ if TYPE_CHECKING:
 
 
 THREADS = 8
-LOOKS = 3  # a difference that is still there after so many is no write on its way
+LOOKS = 3  # a difference that persists for this many reads is not a write in flight
 PAUSE_S = 0.2
-BLOCK_BYTES = 4096  # of a strip; a multiple of every stripe's share in it
+BLOCK_BYTES = 4096  # the unit in which shards are compared; a multiple of a shard's part of any stripe
 
 _FORW = Struct("<Q16sH6x")
 
 
 class Stopped(SheepdogError):
-    """The check cannot go on; the message says why."""
+    """The check cannot continue; the message says why."""
 
 
 class Finding(NamedTuple):
@@ -69,7 +69,7 @@ class Cluster(NamedTuple):
 
     @classmethod
     def of(cls, call: Call, connect: Callable[[str], Connection] = Connection) -> Cluster:
-        """Asks a sheep for the rest."""
+        """Builds the record from what a sheep reports."""
         found = placing.Locator(call, thin=placing.is_thin(call))
         return cls(call, connect, admin.members(call)[0], admin.current_epoch(call), found)
 
@@ -117,11 +117,12 @@ class Checker:
         advance: Callable[[int], None] = lambda size_bytes: None,
         dry_run: bool = False,
     ) -> None:
-        """:param found: is told each finding. Worker threads call it and ``advance``, but never two at a time.
-        :param advance: is told the size of each object that is done.
-        :param dry_run: report what is wrong, and change nothing.
+        """Prepares the check.
 
-        :raises SheepdogError: too few zones for the erasure code, or no installed plugin knows it.
+        :param found: is called with each finding. Worker threads call it and ``advance``, but never two at a time.
+        :param advance: is called with the size of each object that is done.
+        :param dry_run: report what is wrong, and change nothing.
+        :raises SheepdogError: there are too few zones for the erasure code, or no installed plugin supports it.
         """
         self.wrong = self.unrepaired = 0
         self._dry_run = dry_run
@@ -146,9 +147,9 @@ class Checker:
             return self._schemes[policy]
 
     def check(self, oids: Iterable[int]) -> None:
-        """Every object was compared, and repaired where that was possible.
+        """Compares the replicas or shards of every object, and repairs them where possible.
 
-        :raises Stopped: an object could not be looked at.
+        :raises Stopped: an object could not be examined.
         """
         try:
             with ThreadPoolExecutor(THREADS) as pool:
@@ -175,10 +176,10 @@ class Checker:
         with self._lock:
             return self._cluster.locator.thin and is_freed(self._cluster.call, self._header.vdi_id, oid)
 
-    # --- copies ---
+    # --- replicas ---
 
     def _digests(self, oid: int, holders: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
-        """Of the copies, by holder, and who says that the checksums of its own do not fit."""
+        """The replicas' digests by the index of their node, and the indexes of those that fail their checksums."""
         digests: dict[int, bytes] = {}
         corrupt: set[int] = set()
         for at, node in enumerate(holders):
@@ -241,13 +242,13 @@ class Checker:
             response = self._call(node, oid, Op.REPAIR_REPLICA, variant=variant)
             if response.result == Result.SUCCESS:
                 if response.variant[0] == REPAIR_NEEDLESS and at not in corrupt:
-                    continue  # a write was on its way when we compared
+                    continue  # a write was in flight during the comparison
                 known = at in digests or at in corrupt
                 self._say(f"fixed {'replica' if known else 'missing'} {format_oid(oid)}")
             else:
                 self._wrong(f"failed to repair object {format_oid(oid)} from {source.id.text} to {node.id.text}")
 
-    # --- strips ---
+    # --- shards ---
 
     def _strip(self, oid: int, node: Node, at: int, length: int) -> Response:
         epoch = self._cluster.epoch
@@ -319,7 +320,7 @@ class Checker:
         )  # fmt: skip
         return bool(response.result == Result.SUCCESS)
 
-    # --- talking ---
+    # --- requests ---
 
     def _look(self, node: Node, oid: int, opcode: int, **fields: int) -> Response:
         """An answer with SUCCESS, with NO_OBJ, or with EIO if the node knows that its shard is corrupt."""
@@ -368,7 +369,7 @@ def _fit(scheme: RedundancyScheme, strips: dict[int, bytearray]) -> bool:
 
 
 def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[int, bytearray]:
-    """Of all strips the blocks that no strip has changed in between: what does not fit together there is no write."""
+    """Keeps only the blocks that no shard changed between two reads. A mismatch there is not a write in flight."""
     if before.keys() != now.keys():
         return now
     length = len(next(iter(now.values()), b""))

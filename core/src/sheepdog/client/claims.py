@@ -1,9 +1,9 @@
-"""The exclusive right to fill a volume that is not complete.
+"""The exclusive right to fill an incomplete volume.
 
 The volume has a note in the setting ``incomplete``, so clients cannot open it. The note holds a random token. Each step
-of the program that fills the volume expects its own note and the volume's number (the order ``if``), so it fails once
-an operator has renamed, deleted or promoted the volume, or another program has taken it over. A program that takes
-over gives the volume a new number, which makes the late writes of the former one fail too.
+of the program that fills the volume is conditional on its own note and on the volume's vid (the management command
+``if``). A step therefore fails once an operator has renamed, deleted or promoted the volume, or another program has
+taken it over. A program that takes over gives the volume a new vid, so that late writes of the former one fail too.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from sheepdog.wire.results import Result
 
 
 def new_note(why: str, details: Mapping[str, object] | None = None) -> str:
-    """A note that no other has.
+    """Returns a unique note.
 
-    :param why: for people, as it follows on the volume's name.
+    :param why: the text for people, in words that follow the volume's name.
     """
     return f"{why.replace(DETAILS, ' ')}{DETAILS}{json.dumps({**(details or {}), 'claim': secrets.token_hex(8)})}"
 
 
 class Claim:
-    """A name as this program has last seen or left it.
+    """The vid and the note of a name, as this program has last read or written them.
 
-    All steps raise ``Superseded`` if the name is not so any more, and ``SheepTooOld`` before anything has changed.
+    Each step raises ``Superseded`` if they have changed since, and ``SheepTooOld`` before it has changed anything.
     """
 
     def __init__(self, call: Call, name: bytes, vid: int, note: str) -> None:
@@ -47,7 +47,7 @@ class Claim:
 
     @classmethod
     def look(cls, call: Call, name: bytes) -> Claim:
-        """The name as it is now."""
+        """Reads the current vid and note of the name."""
         _, note = orders.settings(call, INCOMPLETE).get(name, (0, ""))
         try:
             vid = orders.vid_and_users(call, name)[0]
@@ -67,9 +67,9 @@ class Claim:
         return Expected(self.name, self.vid, self.note)
 
     def create(self, note: str, size_bytes: int, object_bytes: int, redundancy: str, disk_class: str = "") -> None:
-        """The name has a new, empty volume with that note.
+        """Creates an empty volume with that note.
 
-        :raises OrderRefused: there can be no such volume; the name has no note then.
+        :raises OrderRefused: the cluster cannot create such a volume. The note is then removed.
         """
         policy = CopyPolicy.parse(redundancy)
         try:
@@ -82,8 +82,8 @@ class Claim:
                 orders.conditional(self._call, [Expected(self.name, 0, note)], [Change(INCOMPLETE, self.name, None)])
             raise
 
-    def step(self, note: str, **step: Any) -> None:  # Any: the fields of the order
-        """The volume has that note, and the step is done. It must be one that can be repeated."""
+    def step(self, note: str, **step: Any) -> None:  # Any: the fields of the command
+        """Sets the note and executes the step, which must be idempotent."""
         change = [Change(INCOMPLETE, self.name, note)]
         try:
             answer = orders.conditional(self._call, [self.expected], change, **step)
@@ -91,13 +91,13 @@ class Claim:
             now = Claim.look(self._call, self.name)
             if note == self.note or now.note != note:
                 raise
-            # Only we know this note: the order was sent again because its answer was lost.
+            # Only this program knows the note, so the command was resent after its answer was lost.
             made = step.get("then") == "create" and now.vid
             answer = {"vid": now.vid} if made else orders.conditional(self._call, [now.expected], **step)
         self.vid, self.note = int(answer.get("vid", self.vid)), note
 
     def release(self, changes: Sequence[Change] = ()) -> None:
-        """The volume is complete: clients can open it, and these settings are in force."""
+        """Marks the volume as complete, so that clients can open it, and applies these settings."""
         try:
             orders.conditional(self._call, [self.expected], [*changes, Change(INCOMPLETE, self.name, None)])
         except Superseded:

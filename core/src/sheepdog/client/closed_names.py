@@ -9,7 +9,7 @@ from sheepdog.model.settings import INCOMPLETE, Change
 
 
 class ClosedName:
-    """From ``close`` until ``open``, also if the command is killed. A sheep of an older release keeps it open."""
+    """Blocks a name from ``close`` until ``open``, even if the command is killed. An older sheep ignores it."""
 
     def __init__(self, call: Call, name: bytes) -> None:
         self._call = call
@@ -17,10 +17,10 @@ class ClosedName:
         self._note = ""
 
     def close(self, vid: int, why: str) -> None:
-        """Clients that want the working volume are told why they cannot have it.
+        """Makes the cluster refuse clients that open the working volume, with this reason.
 
         :param vid: of the working volume, 0 if there is none.
-        :raises Superseded: the name has another one.
+        :raises Superseded: the name has another working volume.
         """
         note = new_note(why)
         try:
@@ -30,15 +30,15 @@ class ClosedName:
         self._note = note
 
     def check(self) -> None:
-        """The name is still this command's. A deletion, a rollback or a rename by an operator ends that.
+        """Checks that this command still holds the name. A deletion, rollback or rename by an operator ends that.
 
-        :raises Superseded: it is not, and its volume must be left alone.
+        :raises Superseded: it does not, and must leave the volume alone.
         """
         if self._note:
             orders.conditional(self._call, [orders.Expected(self._name, note=self._note)])
 
     def open(self) -> None:
-        """Clients can open the working volume."""
+        """Lets clients open the working volume again."""
         if self._note:
             opened = [Change(INCOMPLETE, self._name, None)]
             orders.change_each(self._call, {orders.Expected(self._name, note=self._note): opened})

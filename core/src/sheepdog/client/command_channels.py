@@ -44,7 +44,7 @@ class BlockingChannel(CommandChannel):
                 if refusal.result == Result.VDI_EXIST and in_doubt and fields.get("exclusive"):
                     fields["exclusive"] = False  # the sheep that failed may have carried the command out
                 elif refusal.result in ELSEWHERE and time.monotonic() + RETRY_S < deadline:
-                    gateways.leave(turn)  # the sheep lost its session or its quorum in the middle
+                    gateways.leave(turn)  # the sheep lost its session or its quorum during the command
                     interrupted = True
                     time.sleep(RETRY_S)
                 else:
@@ -73,7 +73,7 @@ class ThreadChannel(BlockingChannel):
         return await self.compute(lambda: self._send(command, dict(fields)))
 
     async def compute(self, work: Callable[[], T]) -> T:
-        import anyio.to_thread  # a blocking program does not pay for it
+        import anyio.to_thread  # imported late, because a blocking program does not need it
 
         return await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
 

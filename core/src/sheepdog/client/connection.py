@@ -1,9 +1,9 @@
 """A plain blocking connection to a sheep: one request, one answer, no threads and no event loop.
 
-The admin tool, tests and scripts use it, so importing it costs next to nothing (``socket`` and ``struct``). Requests
-of one connection never overlap; whoever wants several in flight opens several connections. A peer that is alive but
-slow is waited for without limit, as the original's tools do; a peer that died or became unreachable is noticed through
-the socket's end or TCP keep-alive, so a caller never hangs on a dead sheep.
+The admin tool, tests and scripts use it, so importing it is cheap (``socket`` and ``struct``). Requests of one
+connection never overlap; a caller that wants several in flight opens several connections. A peer that is alive but slow
+is waited for without limit, as the original's tools do; a peer that died or became unreachable is noticed through the
+end of the stream or TCP keep-alive, so a caller never hangs on a dead sheep.
 
 The original's daemon may crash on an opcode above its table. Before the first such request, a connection therefore asks
 which kind of daemon it has reached. For the original it sends nothing, and answers INVALID_PARMS itself.
@@ -39,11 +39,11 @@ OP_READ_OBJ = Op.READ_OBJ
 _COMMON = Struct("<BBHIII")
 _ORIGINAL_OPCODE_MAX = Op.GET_VNODES
 _TRACERS_BYTES_MAX = 4096
-_UNDECIDED = (Result.VER_MISMATCH, Result.SHUTDOWN, Result.KILLED)  # either kind refuses any request so
+_UNDECIDED = (Result.VER_MISMATCH, Result.SHUTDOWN, Result.KILLED)  # both kinds of daemon send these
 
-JOINED_BYTES_MAX = 128 * 1024  # a body up to this size is copied behind its header, and sent with it
+JOINED_BYTES_MAX = 128 * 1024  # a body up to this size is copied after its header, and sent with it
 CONNECT_S = 3.0  # a host that does not answer by then has no network, or no power
-# A dead machine is noticed after about 5 + 3 * 5 seconds of silence; a live one may take as long as it likes.
+# Keep-alive detects a dead host after about 5 + 3 * 5 seconds of silence. A live host has no time limit.
 KEEPALIVE_IDLE_S = 5
 KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_COUNT = 3
@@ -55,9 +55,9 @@ class ConnectError(TransportError):
 
 
 class CertificateRefused(ConnectError):
-    """Somebody answers at the address, and one of us does not believe the other's certificate.
+    """The peer answers, but one side does not accept the other's certificate.
 
-    ``ours``: because of our own, so it says nothing about the sheep.
+    ``ours`` is true if the cause is the client's own certificate, so that the error says nothing about the sheep.
     """
 
     def __init__(self, text: str, *, ours: bool = False) -> None:
@@ -66,7 +66,7 @@ class CertificateRefused(ConnectError):
 
 
 class ConnectionLost(TransportError):
-    """The sheep went away between request and answer. Whether it acted on the request is unknown."""
+    """The connection ended between request and answer. It is unknown whether the sheep executed the request."""
 
 
 class Response:
@@ -161,7 +161,7 @@ class Connection:
     __slots__ = ("_extended", "_stream", "address", "broken")
 
     def __init__(self, address: str, *, connect: Callable[[str], socket.socket] = open_socket) -> None:
-        """Connected when it returns.
+        """Connects to the sheep.
 
         :param connect: makes the socket; tests pass a scripted one.
         :raises ConnectError: nothing listens there.
@@ -173,9 +173,9 @@ class Connection:
 
     @property
     def private(self) -> bool:
-        """What is said stays on this host, or is encrypted on its way."""
+        """Whether the traffic stays on this host, or is encrypted."""
         stream = self._stream
-        if stream.family == socket.AF_UNIX or hasattr(stream, "cipher"):  # of TLS
+        if stream.family == socket.AF_UNIX or hasattr(stream, "cipher"):  # a TLS socket
             return True
         return bool(stream.getpeername()[0] == stream.getsockname()[0])
 
@@ -198,11 +198,11 @@ class Connection:
         body: Buffer | None = None,
         into: memoryview | None = None,
     ) -> Response:
-        """The answer of the sheep, whatever its result code is.
+        """Sends one request, and returns the answer whatever its result code is.
 
         :param variant: the 32 bytes from offset 16 (shorter is padded); without it the object fields are sent.
-        :param body: sets the WRITE flag and is sent behind the header.
-        :param data_length: room for the answer, in bytes; ignored when there is a body.
+        :param body: sets the WRITE flag and is sent after the header.
+        :param data_length: the largest body of the answer, in bytes; ignored when there is a body.
         :param into: where the answer's body goes, so that large reads are not copied; at least ``data_length`` long.
         :raises ConnectionLost: the sheep closed or died; the connection is unusable.
         :raises ProtocolError: it answered with more than was asked for; the connection is unusable.
@@ -256,10 +256,10 @@ class Connection:
         return 0 if self._extended else Result.INVALID_PARMS
 
     def read_all(self, reads: Sequence[tuple[int, int, int]], *, flags: int = 0) -> list[Response]:
-        """The answers to reads of (oid, offset, length), in this order.
+        """Sends reads of (oid, offset, length), and returns their answers in the same order.
 
-        All are asked for before the first answer is looked at, so that nobody waits for anybody: at most some hundred,
-        or both sides would wait for room.
+        The reads are pipelined: all are sent before the first answer is received. Pass at most a few hundred, or both
+        sides would block on full socket buffers.
 
         :raises ConnectionLost: as ``request``.
         :raises ProtocolError: as ``request``.
@@ -311,7 +311,7 @@ class Connection:
             filled += count
 
     def close(self) -> None:
-        """The socket is closed; repeating it is harmless."""
+        """Closes the socket. Repeating it is harmless."""
         self._stream.close()
 
     def __enter__(self) -> Connection:

@@ -31,7 +31,7 @@ def record_of(inode: Inode) -> bytes:
 
 
 def set_record(inode: Inode, record: bytes) -> None:
-    """The stored inode has the record. Nothing is sent if it had that one when it was read.
+    """Writes the record to the stored inode, unless the inode had it when it was read.
 
     :raises ObjectWriteError: refused.
     """

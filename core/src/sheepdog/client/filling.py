@@ -26,7 +26,7 @@ from sheepdog.model.settings import CACHE, INCOMPLETE, LABELS, LIMIT, SCHEDULE, 
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.opcodes import Flag
 
-ENTRIES_AT_ONCE = 16  # of a map, written after so many objects
+ENTRIES_AT_ONCE = 16  # map entries are written after this many objects
 SECTOR_BYTES = 512
 PART_BYTES = 4 << 20
 BY_OPERATORS = (LABELS, LIMIT, SCHEDULE, CACHE)
@@ -44,7 +44,7 @@ class Cluster(Protocol):
 class Filling:
     """A working volume that gets its content object by object. Threads may write different ones at once.
 
-    An object is written first, then the entry of the map that names it. So what the map names is there as a whole.
+    Each object is written before its map entry, so every object in the map is complete.
     """
 
     def __init__(self, states: Cluster, state: VolumeState, settings: Mapping[str, str] | None = None) -> None:
@@ -70,13 +70,13 @@ class Filling:
         return bytes(owner == self._state.vid for owner in self._map)
 
     def below(self, index: int) -> int:
-        """Who owns the object; 0 if there is none."""
+        """The owner of the object; 0 if there is none."""
         return self._map[index]
 
     def write(self, index: int, parts: Iterable[tuple[int, Buffer]]) -> None:
-        """The object has these bytes at these offsets. Elsewhere it is as it was: zeros, if there was none.
+        """Writes these bytes at these offsets of the object. The rest stays as it was, or zeros for a new object.
 
-        :param parts: are taken one by one. Without any nothing changes.
+        :param parts: are consumed one by one. If there are none, nothing changes.
         :raises ObjectWriteError: refused.
         """
         below = self._map[index]
@@ -89,17 +89,17 @@ class Filling:
             self._name(index, self._state.vid)
 
     def record_encryption(self, record: str) -> None:
-        """The volume is plain or encrypted as its source is: ``record`` is from ``VolumeStates.encryption``."""
+        """Records whether the volume is encrypted. ``record`` is ``VolumeStates.encryption`` of the source."""
         wanted = encryption_record(record.encode())
         if read_record(self._states.call, self._state.vid) != wanted:
             write_record(self._states.call, self._state.vid, wanted)
 
     def clear(self, index: int) -> None:
-        """There is no such object any more."""
+        """Turns the object into a hole."""
         self._name(index, 0)
 
     def clear_from(self, first: int) -> None:
-        """The volume has no object from that index on, and its map says so."""
+        """Removes all objects from that index on, and stores the map."""
         for index in range(first, len(self._map)):
             if self._map[index]:
                 self.clear(index)
@@ -114,11 +114,11 @@ class Filling:
             self.flush()
 
     def flush(self) -> None:
-        """The volume's map names all that is written.
+        """Stores the map entries of all objects written so far.
 
         :raises ObjectWriteError: refused.
         """
-        with self._writing:  # of two stretches that overlap the later one is written last
+        with self._writing:  # if two ranges overlap, the later one must be written last
             with self._lock:
                 if not self._unmapped:
                     return
@@ -128,7 +128,7 @@ class Filling:
             self._store(inode_oid(self._state.vid), entries, offset=map_offset(first))
 
     def complete(self) -> None:
-        """Everything is written: clients can open the volume, and its settings are in force."""
+        """Stores the map and the settings, and lets clients open the volume."""
         self.flush()
         opened = Change(INCOMPLETE, encode_name(self._state.name), None)
         orders.change_settings(self._states.call, [*self._wanted_settings(), opened])
@@ -145,7 +145,7 @@ class NewVolume(Filling):
     def __init__(
         self, states: Cluster, claim: Claim, settings: Mapping[str, str], snapshots: Sequence[VolumeState] = ()
     ) -> None:
-        """:param snapshots: that an interrupted attempt has restored, the oldest first."""
+        """:param snapshots: those that an interrupted attempt has restored, the oldest first."""
         super().__init__(states, states.state(claim.vid), settings)
         self._claim = claim
         self.snapshots = [state.tag for state in snapshots]
@@ -159,7 +159,7 @@ class NewVolume(Filling):
         return bytes(owner not in (0, base[at] if at < len(base) else 0) for at, owner in enumerate(self._map))
 
     def write(self, index: int, parts: Iterable[tuple[int, Buffer]]) -> None:
-        """The object has these bytes at these ascending offsets, and zeros elsewhere; without parts it is a hole."""
+        """Replaces the object with these bytes at ascending offsets, and zeros elsewhere. No parts make a hole."""
         if not self._map[index]:
             super().write(index, parts)
             return
@@ -182,14 +182,14 @@ class NewVolume(Filling):
             end = offset + len(data)
 
     def resize(self, size_bytes: int) -> None:
-        """The volume has that size, and no object behind it."""
+        """Sets the size of the volume, and removes the objects beyond it."""
         if size_bytes != self._state.size_bytes:
             self.clear_from(-(-size_bytes // self.object_bytes))
             self._claim.step(self._claim.note, then="size", size=size_bytes)
             self._load(self._states.state(self._claim.vid))
 
     def snapshot(self, tag: str) -> None:
-        """What is written so far is a snapshot with that tag."""
+        """Takes a snapshot with that tag of what is written so far."""
         self.flush()
         claim = self._claim
         answer = orders.conditional(self._states.call, [claim.expected], then="snapshot", tags=[encode_name(tag)])
@@ -199,12 +199,12 @@ class NewVolume(Filling):
         self._load(self._states.state(claim.vid))
 
     def set_attributes(self, attributes: Mapping[bytes, bytes]) -> None:
-        """The volume has exactly these attributes."""
+        """Replaces all attributes of the volume."""
         self._claim.step(new_note(self._claim.why))  # they are set by name, which must still be this volume's
         replace_attributes(self._states.call, self._claim.name, attributes)
 
     def complete(self) -> None:
-        """Everything is written: clients can open the volume, and its settings are in force.
+        """Stores the map and the settings, and lets clients open the volume.
 
         :raises Superseded: another command has changed the volume meanwhile; it stays incomplete.
         """

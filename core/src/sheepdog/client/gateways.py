@@ -1,7 +1,7 @@
-"""Which sheep a process talks to that wants to survive it: the one that was named, and the others of its cluster.
+"""Failover for a client process: it uses the sheep that was named, and then the other members of its cluster.
 
-All connections of such a process go to one sheep at a time. When it is left, every older connection is given up as
-well: a change that was sent over one of them and is tried again over a new one must not be made after later changes
+All connections of the process go to one sheep at a time. When it switches to another, it also abandons every older
+connection. A write that was sent on one of those and is retried on a new one must not be applied after later writes
 (docs/internals/consistency.md, "Fencing").
 """
 
@@ -20,11 +20,11 @@ from sheepdog.wire.results import Result, error_for
 
 PATIENCE_S = 60.0
 RETRY_S = 0.2
-LEARN_S = 30.0  # between questions who the members are
-SILENCE_S = 35.0  # longer than a change waits for somebody else's lock
-CALLS_KEPT = 4  # connections for questions that are kept open
+LEARN_S = 30.0  # the interval for refreshing the list of members
+SILENCE_S = 35.0  # longer than a write waits for another client's lock
+CALLS_KEPT = 4  # idle connections that are kept open
 
-# The sheep has understood, and cannot do it now; another one may.
+# With these results the sheep cannot serve the request now, but another one may.
 ELSEWHERE = frozenset(
     {
         Result.SYSTEM_ERROR, Result.STARTUP, Result.SHUTDOWN, Result.WAIT_FOR_FORMAT, Result.WAIT_FOR_JOIN,
@@ -44,21 +44,22 @@ class Gateways:
         calls: int = CALLS_KEPT,
         others: Sequence[str] = (),
     ) -> None:
-        """
-        :param address: ``host:port`` of the first; nothing is connected yet.
-        :param calls: so many threads have questions at once, as a rule.
+        """Connects to nothing yet.
+
+        :param address: the ``host:port`` of the sheep to use first.
+        :param calls: how many threads usually send requests at once.
         :param others: further sheep to try, besides the members that the cluster names.
         """
         self._calls = calls
         self.patience_s = PATIENCE_S
         self.turn = 0
-        """Another number each time that the sheep in use is left."""
+        """Increases each time that the client switches to another sheep."""
         self.unanswered = 0
         """Counts the requests that were sent and got no answer, and so may have been carried out."""
         self._open = connect
         self._named = [address, *others]
         self._known = list(self._named)  # the first is in use
-        self._learn_at = 0.0  # when the members are asked for again
+        self._learn_at = 0.0  # when the list of members is next refreshed
         self._lock = threading.Lock()
         self._idle: list[tuple[int, Connection]] = []
 
@@ -76,7 +77,7 @@ class Gateways:
             self._learn_at = 0.0
 
     def connect(self) -> tuple[int, Connection]:
-        """A new connection to the sheep in use, and the turn that it belongs to.
+        """A new connection to the sheep in use, and the ``turn`` that it belongs to.
 
         :raises TransportError: it does not answer; the next one is in use now.
         """
@@ -93,11 +94,11 @@ class Gateways:
 
     def _connect(self, address: str) -> socket.socket:
         stream = self._open(address)
-        stream.settimeout(min(SILENCE_S, self.patience_s))  # of a sheep that is alive and stuck nothing else tells
+        stream.settimeout(min(SILENCE_S, self.patience_s))  # the only way to detect a sheep that is alive but stuck
         return stream
 
     def _learn(self) -> None:
-        """The members of today come behind the sheep in use, and those that were named behind them.
+        """Refreshes the failover order: the sheep in use, then the current members, then the sheep that were named.
 
         :raises TransportError: the sheep does not answer, so the next one is asked.
         """
@@ -105,7 +106,7 @@ class Gateways:
         try:
             nodes = admin.node_list(lambda opcode, /, **fields: self._ask(opcode, fields))
         except (RequestError, ProtocolError):
-            return  # those of before will do
+            return  # keep the previous list
         finally:
             self._learn_at = time.monotonic() + LEARN_S if turn == self.turn else 0.0
         others = [format_address(node.id.host, node.id.port) for node in nodes]
@@ -114,17 +115,17 @@ class Gateways:
                 self._known = list(dict.fromkeys([self._known[0], *others, *self._named]))
 
     def leave(self, turn: int) -> None:
-        """The sheep of that turn is not in use any more; harmless when that was so already."""
+        """Switches to the next sheep, unless that has already happened since ``turn``."""
         with self._lock:
             if turn == self.turn:
                 self.turn += 1
                 self._known.append(self._known.pop(0))
 
     def insist(self, attempt: Callable[[], Response]) -> Response:
-        """The answer of the first sheep that can give one, also if it is a refusal.
+        """Returns the answer of the first sheep that can give one, even if it is a refusal.
 
-        :param attempt: is repeated; leaves the sheep that it used when that does not answer.
-        :raises TransportError: nobody could for ``patience_s``.
+        :param attempt: is retried. It calls ``leave`` if its sheep does not answer.
+        :raises TransportError: no sheep could answer for ``patience_s``.
         """
         deadline = time.monotonic() + self.patience_s
         refusing: set[str] = set()
@@ -172,7 +173,7 @@ class Gateways:
         return response
 
     def _rested(self) -> tuple[int, Connection] | None:
-        """A connection to the sheep in use that nobody else has."""
+        """Takes an idle connection to the sheep in use, if there is one."""
         while True:
             try:
                 turn, connection = self._idle.pop()
@@ -183,6 +184,6 @@ class Gateways:
             connection.close()
 
     def close(self) -> None:
-        """Connections that nobody uses are closed."""
+        """Closes the idle connections."""
         while (rested := self._rested()) is not None:
             rested[1].close()

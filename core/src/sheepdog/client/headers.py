@@ -1,4 +1,4 @@
-"""Headers of many volumes at once, as sheep of this project tell them."""
+"""Fetches the headers of many volumes with one request. The original does not support this."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from sheepdog.wire.results import Result
 class VolumeHeader(NamedTuple):
     """A volume without its map.
 
-    :param counts: how many objects of its own it has, and how many of its ancestors; ``None`` for a hypervolume.
-    :param first: the volume whose its first object is, 0 if there is none; ``None`` for a hypervolume.
+    :param counts: the numbers of its own objects and of its ancestors' objects; ``None`` for a hypervolume.
+    :param first: the vid that owns its first object, 0 if there is none; ``None`` for a hypervolume.
     """
 
     header: InodeHeader
@@ -24,11 +24,11 @@ class VolumeHeader(NamedTuple):
 
 
 def volume_headers(call: Call, first: int, last: int, *, room: int) -> dict[int, VolumeHeader] | None:
-    """By vid, those volumes from ``first`` to ``last`` that the sheep can tell of.
+    """The headers that the sheep can supply for the vids from ``first`` to ``last``, by vid.
 
-    ``None``: it can tell of none. So it is with an original sheep, and with one of 0.1.0.
+    Returns ``None`` if it refuses the request, as an original sheep and one of release 0.1.0 do.
 
-    :param room: for so many volumes.
+    :param room: the most volumes in the answer.
     :raises TransportError: it does not answer.
     :raises ProtocolError: the answer is malformed.
     """

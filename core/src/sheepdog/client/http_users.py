@@ -29,8 +29,8 @@ from sheepdog.wire.results import Result
 __all__ = ["ACCOUNT_DEFAULT", "TooManyUsers", "editing_users", "read_users"]
 
 VOLUME = VOLUME_NAME.encode()
-EDITING = b"editing"  # the attribute that exists while somebody changes the list
-EDITING_S_MAX = 15.0  # nobody needs so long: whoever made it has died
+EDITING = b"editing"  # an attribute that exists while a program changes the list, and so acts as a lock
+EDITING_S_MAX = 15.0  # after this time, the program that holds the lock counts as dead
 
 
 class TooManyUsers(SheepdogError):
@@ -68,7 +68,7 @@ def _is_tenants(call: Call) -> bool:
 
 @contextmanager
 def editing_users(call: Call) -> Iterator[list[HttpUser]]:
-    """What is in the list at the end of the block is stored. Nobody else changes it meanwhile.
+    """Locks and yields the list of users, and stores it at the end of the block.
 
     :raises TooManyUsers: nothing was stored.
     """
@@ -90,7 +90,7 @@ def editing_users(call: Call) -> Iterator[list[HttpUser]]:
         except ValueError as error:
             raise TooManyUsers(str(error)) from None
         opened = volume.Volume.open(call, VOLUME)
-        for at in (COPY_BYTES, 0):  # readers take the first that is whole
+        for at in (COPY_BYTES, 0):  # readers use the first intact copy
             opened.write(at, packed)
     finally:
         _attribute(call, Flag.DEL)

@@ -1,4 +1,4 @@
-"""Long work reports how far it is, so that ``dog cluster jobs`` lists it, whichever sheep it talks to."""
+"""Reports the progress of a program's long work to any sheep, so that ``dog cluster jobs`` lists it."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ class JobReporter:
     """
 
     def __init__(self, call: Call, what: str, *, unit: str = "bytes", total: int = 0) -> None:
-        """
-        :param call: may be used by another thread than the caller's at any time.
-        :param what: in words, such as ``backup of alice to s3://bucket``.
-        :param total: 0 while nobody knows it.
+        """Prepares the reports.
+
+        :param call: a background thread may use it at any time.
+        :param what: a description, such as ``backup of alice to s3://bucket``.
+        :param total: 0 while it is unknown.
         """
         self.total = total
         self._done = 0
@@ -79,7 +80,7 @@ class JobReporter:
                 )
                 self._cancelled = bool(answer and answer.get("cancelled"))
             except (RequestError, ProtocolError, TransportError):
-                pass  # the work itself meets whatever is wrong
+                pass  # the work will run into the same error itself
             if ended:
                 return
             self._ended.wait(REPORT_S)
@@ -89,7 +90,7 @@ Job = JobReporter  # its released name
 
 
 def user_at_host() -> str:
-    """Who runs this process, as operators are told."""
+    """The ``user@host`` that runs this process, for display to operators."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):

@@ -15,7 +15,7 @@ FLAG_DIRECT = Flag.DIRECT
 
 
 class MappedInode(Protocol):
-    """The inode of the volume, as read, and the ways to the cluster."""
+    """What a block map needs of its inode: the bytes as they were read, and access to the cluster."""
 
     @property
     def buffer(self) -> bytearray: ...
@@ -39,7 +39,7 @@ class BlockMap(ABC):
 
     @abstractmethod
     def store(self, index: int, vid: int, *, flags: int = Flag.DIRECT) -> None:
-        """The entry names ``vid``, in memory and in the cluster.
+        """Sets the entry to ``vid``, in memory and in the cluster.
 
         :raises ObjectWriteError: refused.
         """
@@ -54,7 +54,7 @@ class BlockMap(ABC):
 
     @abstractmethod
     def clear(self, first: int, last: int, *, flags: int = Flag.DIRECT) -> None:
-        """All entries from ``first`` to ``last``, both included, are 0, in memory and in the cluster.
+        """Zeroes the entries from ``first`` to ``last``, both included, in memory and in the cluster.
 
         :raises ObjectWriteError: refused.
         """

@@ -1,4 +1,4 @@
-"""Where the vdis of one name are, without a look at all others."""
+"""Finds the vids of one name without reading the inodes of all others."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.settings import RENAMED
 from sheepdog.model.vid_lists import unpack_numbers
 
-FEW_VDIS = 64  # of so many it costs little to look at all
+FEW_VDIS = 64  # up to this many, reading all inodes is cheap
 
 
 def vids_named(call: Call, name: bytes) -> list[int]:
-    """The vids of the vdi and its snapshots, ascending; there may be others among them, which are not deleted either.
+    """The vids of the vdi and its snapshots, ascending; may include other vdis, but no deleted ones.
 
     :raises RequestError: refused.
     """
@@ -20,8 +20,8 @@ def vids_named(call: Call, name: bytes) -> list[int]:
     vids: list[int] = [vid for vid in used if vid not in deleted]
     if len(vids) <= FEW_VDIS or cluster_info(call).flags & FLAG_RECYCLE_VID:
         return vids
-    # Numbers are given from the hash of the name on, and never given back, so all of a name stand in one run; but for
-    # those that got it later.
+    # Vids are allocated upwards from the hash of the name and never freed, so those of a name are in one run. The
+    # exceptions are vdis that were renamed to it.
     first = vdi_hash(name) or 1
     end = used.first_clear(first)
     if end is None:

@@ -19,8 +19,8 @@ from struct import Struct
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 
 TIMEOUT_S = 30.0
-CHUNK_BYTES_MAX = 33 * 1024 * 1024  # of one chunk or option reply that we are willing to receive
-_PIECE_BYTES = 32 * 1024 * 1024  # of a read or write, when the server does not say
+CHUNK_BYTES_MAX = 33 * 1024 * 1024  # the largest chunk or option reply that the client accepts
+_PIECE_BYTES = 32 * 1024 * 1024  # the largest read or write if the server states no limit
 
 _GREETING = Struct(">QQH")
 _OPTION = Struct(">QII")
@@ -102,10 +102,10 @@ class NbdClient:
         structured: bool = True,
         timeout_s: float = TIMEOUT_S,
     ) -> NbdClient:
-        """A connection that has not chosen an export.
+        """Connects to the server, without selecting an export.
 
         :param address: ``host:port``, ``[v6]:port`` or ``unix:PATH``.
-        :param tls: TLS is asked for, and nothing is sent without it.
+        :param tls: if given, the client requires TLS.
         :param server_hostname: the name in the server's certificate when it is not the host of the address.
         :param structured: False: simple replies, no block status.
         :raises TransportError: no connection.
@@ -169,7 +169,7 @@ class NbdClient:
         return self._info(_OPT_INFO, name)
 
     def go(self, name: str) -> ExportInfo:
-        """The export is chosen; reads and writes go to it.
+        """Selects the export for all reads and writes.
 
         :raises NbdError: there is no such export, or it cannot be used. Another may be tried.
         """
@@ -240,12 +240,12 @@ class NbdClient:
 
     @property
     def size_bytes(self) -> int:
-        """Of the chosen export."""
+        """The size of the selected export."""
         assert self.info is not None, "no export is chosen"
         return self.info.size_bytes
 
     def read(self, offset: int, length: int) -> bytes:
-        """``length`` bytes.
+        """Reads ``length`` bytes.
 
         :raises NbdError: refused; ``errno`` says why.
         :raises TransportError: the connection broke.
@@ -255,7 +255,7 @@ class NbdClient:
         return bytes(buffer)
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        """As ``read``, into memory of the caller's."""
+        """As ``read``, into the caller's buffer."""
         length = len(buffer)
         for at in range(0, length, self._piece_bytes):
             count = min(self._piece_bytes, length - at)
@@ -264,7 +264,7 @@ class NbdClient:
             self._request(_CMD_READ, 0, offset, 0, into=buffer)
 
     def write(self, offset: int, data: bytes | bytearray | memoryview, *, fua: bool = False) -> None:
-        """The bytes are written; with ``fua`` they are on stable storage.
+        """Writes the bytes. With ``fua`` they are on stable storage on return.
 
         :raises NbdError: refused; ``errno`` says why.
         :raises TransportError: the connection broke; some bytes may be written.
@@ -275,17 +275,17 @@ class NbdClient:
             self._request(_CMD_WRITE, _FUA if fua else 0, offset + at, len(piece), body=piece)
 
     def flush(self) -> None:
-        """Everything written before is on stable storage."""
+        """Returns when all earlier writes are on stable storage."""
         self._request(_CMD_FLUSH, 0, 0, 0)
 
     def trim(self, offset: int, length: int, *, fua: bool = False) -> None:
-        """The content of the range is not needed any more."""
+        """Tells the server that the content of the range is no longer needed."""
         self._request(_CMD_TRIM, _FUA if fua else 0, offset, length)
 
     def write_zeroes(
         self, offset: int, length: int, *, no_hole: bool = False, fast: bool = False, fua: bool = False
     ) -> None:
-        """The range reads as zeros.
+        """Zeroes the range.
 
         :param no_hole: it stays allocated.
         :param fast: refused (errno 95) where it would not be quicker than writing zeros.
@@ -294,7 +294,7 @@ class NbdClient:
         self._request(_CMD_ZEROES, flags, offset, length)
 
     def cache(self, offset: int, length: int) -> None:
-        """The range will be read soon."""
+        """Hints that the range will be read soon."""
         self._request(_CMD_CACHE, 0, offset, length)
 
     def block_status(self, offset: int, length: int, *, one: bool = False) -> list[tuple[int, int]]:
@@ -325,7 +325,7 @@ class NbdClient:
         return found
 
     def disconnect(self) -> None:
-        """The server was told goodbye (or the negotiation was given up) and the connection is closed."""
+        """Sends a disconnect request, or aborts the negotiation, and closes the connection."""
         try:
             if self.info is not None:
                 self._send(_REQUEST.pack(_REQUEST_MAGIC, 0, _CMD_DISC, 0, 0, 0))
@@ -342,7 +342,7 @@ class NbdClient:
         return stream
 
     def close(self) -> None:
-        """The connection is closed, without a word; a call of another thread that waits for an answer fails."""
+        """Closes the connection without notice. A call in another thread that waits for an answer fails."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:

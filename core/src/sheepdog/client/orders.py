@@ -1,7 +1,7 @@
-"""Orders: what is wanted of a volume, said to a sheep that does it by itself
-(docs/reference/wire-protocol.md#extensions).
+"""Sends management commands (``order`` in names), which a sheep executes by itself.
 
-A sheep of the original, or of release 0.1.0, knows no orders. Then the protocol's own requests have to do.
+See docs/reference/wire-protocol.md#extensions. An original sheep, or one of release 0.1.0, has no management commands.
+The caller must then use the classic protocol's requests.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ SETTINGS_BYTES_MAX = 80 * 1024  # of one answer
 
 
 class OrderRefused(RequestError):
-    """The sheep has understood and will not do it; the message is its reason.
+    """The sheep has refused a management command that it knows. The message is its reason.
 
-    Its cause is an ``ObjectWriteError`` if that was it.
+    If the reason is a failed write, ``__cause__`` is an ``ObjectWriteError``.
     """
 
 
 def order(
     call: Call, do: str, *, room: int = ANSWER_BYTES_MAX, **fields: Any
 ) -> dict[str, Any] | None:  # Any: what CBOR carries
-    """The answer of the sheep, ``None`` if it knows no such order: then nothing was done.
+    """Sends a management command and returns the answer, or ``None`` if the sheep does not know it and did nothing.
 
-    :param do: what, with its fields, as ``sheepdog.wire.commands`` declares them.
-    :param room: bytes that the answer may have.
+    :param do: the name of the command. ``sheepdog.wire.commands`` declares the names and their fields.
+    :param room: the maximum size of the answer in bytes.
     :raises OrderRefused: with the result code that the protocol has for the reason.
-    :raises RequestError: the sheep takes no requests at present.
+    :raises RequestError: the sheep accepts no requests at present.
     :raises ProtocolError: the answer is malformed.
     """
     import cbor2
 
     check_texts(fields)
-    # An answer can be as long as the request, so this brings the room along.
+    # An answer cannot be longer than its request, so the request is padded.
     response = call(extensions.VOLUME_ORDER, body=cbor2.dumps({"do": do, **fields, "room": bytes(room)}))
     if response.result == Result.INVALID_PARMS:
         return None
@@ -93,14 +93,14 @@ def delete(
     pause_s: float = 0,
     vid: int = 0,
 ) -> int | None:
-    """The volume or snapshot does not exist any more; what it held is being freed.
+    """Deletes the volume or snapshot. Its space is freed in the background.
 
-    Returns its vid, ``None`` as ``order`` does.
+    Returns its vid, or ``None`` as ``order`` does.
 
-    :param force: also if somebody has it open.
-    :param batch: map entries cleared at once, 0 for as many as is usual.
-    :param pause_s: between two such steps.
-    :param vid: only if it has this number; else the order is refused with AGAIN.
+    :param force: proceed even if a client has it open.
+    :param batch: the map entries that are cleared in one step; 0 for the default.
+    :param pause_s: the pause between two such steps.
+    :param vid: delete it only if it has this vid; otherwise the command is refused with AGAIN.
     :raises RequestError: as ``order``; nothing has changed.
     """
     pause = round(1000 * pause_s)
@@ -109,10 +109,10 @@ def delete(
 
 
 def wait_freed(call: Call, vid: int) -> None:
-    """The deleted volume holds nothing any more.
+    """Waits until all objects of the deleted volume are freed.
 
-    :raises RequestError: the sheep cannot tell at present, or an operator has postponed the work.
-    :raises TransportError: as before.
+    :raises RequestError: the sheep cannot answer at present, or an operator has postponed the work.
+    :raises TransportError: the sheep does not answer.
     """
     while (answer := send(call, commands.Wait(vid=vid)) or {}).get("left"):
         if "cancelled" in answer:
@@ -120,7 +120,7 @@ def wait_freed(call: Call, vid: int) -> None:
 
 
 def users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> list[str]:
-    """Who has the volume or snapshot open; nobody, as far as a sheep without orders can tell.
+    """The clients that have the volume or snapshot open; none if the sheep has no management commands.
 
     :raises RequestError: as ``order``.
     """
@@ -128,7 +128,7 @@ def users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> lis
 
 
 def vid_and_users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> tuple[int, list[str]]:
-    """As ``users``, with the number of the volume, which may be one that is being filled; 0 if nobody can tell."""
+    """As ``users``, with the vid, even of a volume that is being filled. The vid is 0 if the sheep is too old."""
     answer = send(call, commands.Users(name=name, id=snap_id, tag=tag))
     return (0, []) if answer is None else (int(answer["vid"]), [str(user) for user in answer["users"]])
 
@@ -156,7 +156,7 @@ def settings(call: Call, subject: str, name: bytes | None = None) -> dict[bytes,
 
 
 def change_settings(call: Call, changes: Iterable[Change]) -> None:
-    """All of this is set. Up to ``CHANGE_BYTES_MAX`` of names and texts it is done in one step, or nothing is.
+    """Applies the changes. That is atomic for up to ``CHANGE_BYTES_MAX`` of names and texts.
 
     :raises SettingsUnknown: nothing was done.
     :raises OrderRefused: AGAIN if one has another version by now.
@@ -172,7 +172,7 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
 
 
 class Expected(NamedTuple):
-    """What must be true of a name for a step to be done. ``None`` stands for whatever there is.
+    """The precondition of a step for one name. ``None`` matches any value.
 
     :param vid: of its working volume; 0 if there must be none, ``ANY_VOLUME`` if there must be one.
     :param note: the text of its setting ``INCOMPLETE``; empty if there must be none.
@@ -196,12 +196,12 @@ class Superseded(RequestError):
 def conditional(
     call: Call, expected: Sequence[Expected], changes: Sequence[Change] = (), **step: Any
 ) -> dict[str, Any]:  # Any: as of ``order``
-    """If the volumes are as expected, the settings are changed and the step is done, with no other order in between.
+    """Changes the settings and executes the step if the volumes are as expected, with no other command in between.
 
     :param changes: up to ``CHANGE_BYTES_MAX``.
     :param step: ``then`` and its fields, as ``sheepdog.daemon.catalog.conditional_commands`` lists them.
-    :raises Superseded: they are not.
-    :raises SheepTooOld: the sheep knows no such order.
+    :raises Superseded: the volumes are not as expected.
+    :raises SheepTooOld: the sheep does not know this command.
     :raises RequestError: as ``order``.
     """
     answer = order(call, "if", expect=[list(one) for one in expected], changes=[list(one) for one in changes], **step)
@@ -213,9 +213,9 @@ def conditional(
 
 
 def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list[bytes]:
-    """The changes are made for each volume that is as expected. Returns the names of the others.
+    """Applies the changes of each volume that is as expected. Returns the names of the others.
 
-    :raises SheepTooOld: the sheep knows no such order.
+    :raises SheepTooOld: the sheep does not know this command.
     :raises RequestError: as ``order``.
     """
     differ: list[bytes] = []
@@ -231,7 +231,7 @@ def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list
 
 
 def change_volume_settings(call: Call, changes: Sequence[Change]) -> None:
-    """As ``change_settings``, for names that must have a volume: a later one with the name would inherit the setting.
+    """As ``change_settings``, for names that must have a volume: otherwise a later volume would inherit them.
 
     :raises VdiNotFound: some were renamed or deleted meanwhile; the others have their settings.
     """

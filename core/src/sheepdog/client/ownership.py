@@ -1,4 +1,4 @@
-"""Reads what tenants have made of volumes, and stores it for a restored or mirrored volume (``model.ownership``)."""
+"""Reads the tenants' ownership of volumes, and stores it for a restored or mirrored volume (``model.ownership``)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TAGS_AT_ONCE = 1000
 
 
 def read_ownership(call: Call, snapshots: Iterable[VolumeState] = ()) -> dict[str, Ownership]:
-    """By name, the volumes of which a tenant has made anything.
+    """The ownership of each volume in which a tenant has created or set anything, by name.
 
     :param snapshots: those that go with the volumes, under the tags that they are to have.
     """
@@ -38,7 +38,7 @@ def read_ownership(call: Call, snapshots: Iterable[VolumeState] = ()) -> dict[st
 
 
 def store_ownership(call: Call, name: bytes, note: str, ownership: Ownership) -> None:
-    """The volume that is being filled under that note has this ownership. A sheep of release 1.3 or earlier skips it.
+    """Stores the ownership of the volume that is being filled under that note. Releases up to 1.3 ignore it.
 
     :raises Superseded: it has another note by now.
     """

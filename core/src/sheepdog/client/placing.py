@@ -1,4 +1,4 @@
-"""Where objects belong, for programs that look at single replicas."""
+"""Computes where objects belong, for programs that examine single replicas."""
 
 from __future__ import annotations
 

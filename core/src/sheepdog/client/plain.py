@@ -23,7 +23,7 @@ EDGE = BLOCK_BYTES - 1
 def read_header(inode: Inode) -> Header | None:
     """The header of an encrypted volume; ``None`` if it is not encrypted.
 
-    :raises InvalidParameters: it is, in a way that is not known here.
+    :raises InvalidParameters: it is encrypted in an unsupported way.
     :raises ObjectReadError: refused.
     """
     owner = _first_owner(inode) if inode.header.vdi_size > HEADER_BYTES_MIN else 0
@@ -36,7 +36,7 @@ def read_header(inode: Inode) -> Header | None:
 
 
 def payload_offset(call: Call, header: InodeHeader) -> int:
-    """Where in the volume the part begins that guests see: 0 if it is not encrypted, or nobody can tell."""
+    """The offset at which the guest's data begins; 0 if the volume is not encrypted, or its header is unreadable."""
     try:
         luks = read_header(Inode(call, bytearray(header.pack())))
     except (ObjectReadError, InvalidParameters):
@@ -45,7 +45,7 @@ def payload_offset(call: Call, header: InodeHeader) -> int:
 
 
 def _first_owner(inode: Inode) -> int:
-    """Whose the first object is, 0 if there is none. The inode may have been read without its map."""
+    """The owner of the first object; 0 if there is none. The inode may have been read without its map."""
     if len(inode.buffer) > HEADER_BYTES:
         return inode.map.get(0)
     if inode.header.is_hypervolume:
@@ -54,7 +54,7 @@ def _first_owner(inode: Inode) -> int:
 
 
 def write_changes(inode: Inode, changes: Iterable[HeaderWrite]) -> None:
-    """The stored header has these changes.
+    """Writes these changes to the stored LUKS2 header.
 
     :raises ObjectWriteError: refused; the header is the old one or the new one.
     """
@@ -67,7 +67,7 @@ def unlock(inode: Inode, header: Header, passphrase: bytes) -> tuple[int, bytes]
     """(number of the key slot, the volume's key) for the passphrase.
 
     :raises WrongPassphrase: no slot opens with it.
-    :raises InvalidParameters: a slot is of a kind that is not known here, and no other opens.
+    :raises InvalidParameters: a slot is of an unsupported kind, and no other opens.
     :raises ObjectReadError: refused.
     """
     stored = Volume(inode)
@@ -81,7 +81,7 @@ def unlock(inode: Inode, header: Header, passphrase: bytes) -> tuple[int, bytes]
 
 
 class UnlockedVolume(Volume):
-    """What is in an encrypted volume. Pieces are those of its objects, as they are stored."""
+    """The plain text of an encrypted volume. A ``Piece`` refers to the objects as they are stored."""
 
     def __init__(self, inode: Inode, header: Header, key: bytes, *, flags: int = 0) -> None:
         super().__init__(inode, flags=flags)
@@ -111,13 +111,13 @@ class UnlockedVolume(Volume):
 
 
 class PlainDisk(RemoteVolume):
-    """What is in an encrypted volume that is open as it is stored. Several threads may use it at once.
+    """The plain text of an encrypted volume that was opened without decryption. Thread-safe.
 
-    What is written must begin and end between two blocks of the cipher.
+    A write must begin and end on a block boundary of the cipher.
     """
 
     def __init__(self, stored: RemoteVolume, header: Header, key: bytes) -> None:
-        """:param stored: is closed with this."""
+        """:param stored: is closed when this disk is closed."""
         self._stored = stored
         self._header = header
         self._base = header.payload_offset
@@ -153,7 +153,8 @@ class PlainDisk(RemoteVolume):
 class WholeImage(Volume):
     """An encrypted volume as a LUKS2 disk for tools that know of no thin disks: nothing is left out.
 
-    What was never written is stored as zeros, which others would decrypt to noise. Here it is encrypted zeros.
+    Unwritten ranges are stored as zeros, which other tools would decrypt to noise. This class returns encrypted zeros
+    for them.
     """
 
     thin = False
@@ -167,14 +168,14 @@ class WholeImage(Volume):
         wide, at = _whole_blocks(piece)
         stored = memoryview(super().read_piece(wide))
         place = wide.object_index * self.inode.object_bytes + wide.offset - self._begin
-        clear = min(max(-place, 0), len(stored))  # of the header
+        clear = min(max(-place, 0), len(stored))  # the bytes that belong to the header
         place += clear
         filled = self._cipher.encrypt(place, self._cipher.decrypt(place, stored[clear:]))
         return b"".join((stored[:clear], filled))[at : at + piece.length]
 
 
 def _whole_blocks(piece: Piece) -> tuple[Piece, int]:
-    """The piece with all of the blocks that it touches, and where it begins in them."""
+    """The piece widened to whole cipher blocks, and its offset within them."""
     begin = piece.offset & ~EDGE
     end = (piece.offset + piece.length + EDGE) & ~EDGE
     return Piece(piece.object_index, begin, end - begin), piece.offset - begin

@@ -1,6 +1,6 @@
 """Volumes for processes that outlive their sheep (``contracts.outside``).
 
-A sheep does with an open volume what it does for its own front ends, so whoever else has the volume open sees one disk,
+The sheep serves such a volume as it does for its own front ends. So all clients that have it open see the same data,
 and snapshots can be taken at any time (``wire.remote_volumes``).
 """
 
@@ -49,8 +49,8 @@ from sheepdog.wire.results import Result, error_for
 
 HEADERS_AT_ONCE = 4096
 EXTENTS_AT_ONCE = 1024
-ZERO_BYTES_MAX = 4 << 30  # of one request, so that no answer takes long
-LINKS_MAX = 31  # connections of one open volume that are kept
+ZERO_BYTES_MAX = 4 << 30  # the largest range of one request, so that no answer takes long
+LINKS_MAX = 31  # idle connections that are kept for one open volume
 
 # Released names of what ``sheepdog.wire`` declares.
 OP_STAT_SHEEP = Op.STAT_SHEEP
@@ -58,7 +58,7 @@ OP_STAT_SHEEP = Op.STAT_SHEEP
 
 @contextmanager
 def _own_errors() -> Iterator[None]:
-    """What the sheep refuses leaves the block as the error of its kind."""
+    """Converts a ``RequestError`` from the block to the class for its result code."""
     try:
         yield
     except RequestError as error:
@@ -83,7 +83,7 @@ class ClusterVolumes:
     ) -> None:
         """
         :param address: the sheep that is asked first, ``host:port``; or the sheep that another client knows.
-        :param user: for whom volumes are opened, as operators are told.
+        :param user: describes the client to operators.
         :raises InvalidParameters: ``user`` is too long.
         """
         self._gateways = Gateways(address, connect=connect) if isinstance(address, str) else address
@@ -107,15 +107,15 @@ class ClusterVolumes:
         self._gateways.patience_s = seconds
 
     def check(self) -> None:
-        """The sheep can open volumes for other processes.
+        """Checks that the sheep can open volumes for other processes.
 
-        :raises ConfigError: it is an older one, or one of the original; or it wants a certificate.
+        :raises ConfigError: it is an older or an original sheep, or it requires a certificate.
         :raises RequestError: the cluster is not formatted, or the certificate does not permit it.
-        :raises TransportError: there is none; it is not waited for.
+        :raises TransportError: no sheep answers. The call does not wait for one.
         """
         _, connection = self._gateways.connect()
         with connection:
-            # No volume has an empty name. Who does not know the question has another reason to refuse it.
+            # No volume has an empty name. A sheep that does not know this request refuses it with another result.
             response = connection.request(OPEN_VOLUME, ec_index=Action.OPEN, body=bytes(3 * FIELD_BYTES))
         if response.result == Result.INVALID_PARMS:
             raise ConfigError(f"the sheep at {self.address} is older than this program; update it first")
@@ -140,7 +140,7 @@ class ClusterVolumes:
         return sorted(found, key=lambda summary: (summary.info.name, summary.info.snap_id))
 
     def _read(self, vid: int) -> VolumeHeader | None:
-        """The header from the inode itself; ``None`` if nobody has it at present."""
+        """The header from the inode itself; ``None`` if the inode cannot be read at present."""
         try:
             return VolumeHeader(volume.Inode.read(self._gateways.call, vid, header_only=True).header, None)
         except volume.ObjectReadError:
@@ -180,7 +180,7 @@ class ClusterVolumes:
         except VdiExists:
             if turn == self._gateways.turn:
                 raise
-            # Asked again, because the answer did not come: this is the volume that was made then.
+            # The request was resent after its answer was lost, so the first attempt has created this volume.
 
     def grow(self, name: str, size_bytes: int) -> None:
         with _own_errors():
@@ -220,11 +220,11 @@ class ClusterVolumes:
         return size, free
 
     def job(self, what: str, *, unit: str = "bytes", total: int = 0) -> JobReporter:
-        """Long work, which operators are told of; see ``JobReporter``."""
+        """Returns a ``JobReporter``, which shows long work to operators."""
         return JobReporter(self._gateways.call, what, unit=unit, total=total)
 
     def close(self) -> None:
-        """Connections that nobody uses are closed. What is open stays open."""
+        """Closes the idle connections. Open volumes stay open."""
         self._gateways.close()
 
 
@@ -301,7 +301,7 @@ class OpenVolume(RemoteVolume):
                 if link.turn == self._gateways.turn:
                     link.connection.request(OPEN_VOLUME, ec_index=Action.CLOSE, tgt_epoch=link.number)
             except (TransportError, ProtocolError):
-                pass  # its end closes the volume as well
+                pass  # closing the connection also closes the volume
             link.connection.close()
 
     def _told(self, response: Response) -> int:
@@ -310,9 +310,9 @@ class OpenVolume(RemoteVolume):
         return int(number)
 
     def _ask(self, action: Action, **fields: Any) -> Response:  # Any: those of Connection.request
-        """A successful answer.
+        """Sends a request, and returns its successful answer.
 
-        :raises SheepdogError: refused, or nobody answers.
+        :raises SheepdogError: the request was refused, or no sheep answers.
         """
         response = self._gateways.insist(lambda: self._attempt(action, fields))
         if response.result:
@@ -343,7 +343,7 @@ class OpenVolume(RemoteVolume):
             return None
 
     def _link(self) -> _Link | Response:
-        """A connection that nobody else uses meanwhile, or the answer of a sheep that does not open the volume."""
+        """Returns a connection for exclusive use, or the answer of a sheep that refuses to open the volume."""
         while (link := self._rested()) is not None:
             if link.turn == self._gateways.turn:
                 return link
@@ -360,7 +360,7 @@ class OpenVolume(RemoteVolume):
             raise
         if response.result:
             connection.close()
-            if response.result == Result.INVALID_PARMS:  # names were looked at before: it does not know the question
+            if response.result == Result.INVALID_PARMS:  # the names are valid, so the sheep lacks this request
                 self._gateways.leave(turn)
                 raise TransportError("a sheep is older than this program and cannot open volumes for it")
             return response
@@ -368,6 +368,6 @@ class OpenVolume(RemoteVolume):
 
 
 def whoever(place: str) -> str:
-    """Who opens volumes here for the front end at ``place``, as operators are told."""
+    """Describes the front end at ``place`` on this host to operators, as the user of the volumes that it opens."""
     text = f"{place} on {socket.gethostname()}"
     return os.fsencode(text)[: FIELD_BYTES - 1].decode("utf-8", "ignore")

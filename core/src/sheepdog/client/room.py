@@ -12,15 +12,15 @@ from sheepdog.client.admin import Call
 from sheepdog.errors import RequestError
 from sheepdog.wire import commands
 
-LOOK_S = 1.0  # between two questions while a disk is crowded
-GRANT_S = 5.0  # for so long an answer holds
+LOOK_S = 1.0  # the polling interval while a disk is nearly full
+GRANT_S = 5.0  # how long an answer stays valid
 
 
 class RoomGuard:
-    """Pauses its callers while a disk is crowded. Several threads may use it, if no other one uses its connection."""
+    """Pauses its callers while a disk is nearly full. Thread-safe if nothing else uses its connection."""
 
     def __init__(self, call: Call, say: Callable[[str], None], disk_class: str = "") -> None:
-        """:param say: is told when the work pauses, and why, and when it continues."""
+        """:param say: is called with a message when the work pauses, and when it continues."""
         self._call = call
         self._say = say
         self._disk_class = disk_class
@@ -32,7 +32,7 @@ class RoomGuard:
     def take(self, size_bytes: int, most_bytes: int = 0) -> int:
         """Returns when the caller may write ``size_bytes``, and says how much it may write, up to ``most_bytes``.
 
-        A sheep that cannot tell lets all work pass.
+        If the sheep cannot report its space, there is no limit.
 
         :raises KeyboardInterrupt: ``stop`` was called during a pause.
         :raises SheepdogError: the sheep does not answer.
@@ -58,7 +58,7 @@ class RoomGuard:
                 raise KeyboardInterrupt
         if told:
             self._say("There is room again, and the work continues")
-        # Guests and other work use the same room meanwhile.
+        # Guests and other work use the same free space meanwhile.
         self._left = float("inf") if answer is None else answer["bytes"] // 2
         self._until = float("inf") if answer is None else time.monotonic() + GRANT_S
 

@@ -1,7 +1,7 @@
-"""States of volumes, object by object: frozen ones are read, and new volumes are made of such objects.
+"""Reads snapshots object by object, and fills new volumes with such objects. A *state* is a volume or snapshot.
 
-Backups and copies in another cluster are made with this. It knows nothing of what is in the objects, so encrypted
-volumes stay encrypted. All of it survives the sheep that it talks to (``gateways``).
+Backups and mirrors are built on this. It does not interpret the content of objects, so encrypted volumes stay
+encrypted. Every operation fails over to another sheep (``gateways``).
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from sheepdog.wire.results import Result
 
 __all__ = ["BY_OPERATORS", "OLDER", "Filling", "VolumeState", "VolumeStates"]
 
-TOGETHER_MAX = 256  # volumes that are frozen at one moment
+TOGETHER_MAX = 256  # the most volumes in one crash-consistent group snapshot
 HEADERS_AT_ONCE = 4096
-CALLS = 32  # threads that ask at once
+CALLS = 32  # threads that send requests at once
 NOT_THERE = (Result.NO_VDI, Result.NO_TAG)
 
 
 class VolumeStates:
-    """Those of one cluster. Threads may use it at once."""
+    """The volumes and snapshots of one cluster. Thread-safe."""
 
     def __init__(self, address: str, *, connect: Callable[[str], socket.socket] = open_socket) -> None:
         """:param address: the sheep that is asked first, ``host:port``."""
@@ -55,7 +55,7 @@ class VolumeStates:
         self.call = self._gateways.call
 
     def reach(self) -> None:
-        """The sheep that was named answers. Later on others are asked, too, and waited for.
+        """Checks that the named sheep answers. Later requests also try other sheep, and wait for them.
 
         :raises TransportError: it does not.
         """
@@ -63,7 +63,7 @@ class VolumeStates:
 
     @property
     def patience_s(self) -> float:
-        """So long a request waits for a sheep that answers."""
+        """How long a request waits for any sheep to answer."""
         return self._gateways.patience_s
 
     @patience_s.setter
@@ -71,18 +71,18 @@ class VolumeStates:
         self._gateways.patience_s = seconds
 
     def close(self) -> None:
-        """Connections that nobody uses are closed."""
+        """Closes the idle connections."""
         self._gateways.close()
 
     def job(self, what: str, *, unit: str = "bytes", total: int = 0) -> JobReporter:
-        """Long work, which operators are told of; see ``JobReporter``."""
+        """Returns a ``JobReporter``, which shows long work to operators."""
         return JobReporter(self.call, what, unit=unit, total=total)
 
     def identity(self) -> str:
-        """Tells this cluster from all others, until it is formatted."""
+        """The identity of the cluster, which changes only when it is formatted."""
         return f"{admin.cluster_info(self.call).ctime:016x}"
 
-    # ---- what there is
+    # ---- listing
 
     def listed(self) -> tuple[list[VolumeState], list[str]]:
         """All volumes and snapshots, and the names of those that cannot be read at present.
@@ -118,9 +118,9 @@ class VolumeStates:
         return told
 
     def _read(self, vid: int) -> VolumeHeader:
-        """What the sheep could not tell, from the inode itself.
+        """Reads from the inode itself what the sheep could not supply.
 
-        :raises ObjectReadError: nobody has it.
+        :raises ObjectReadError: the inode cannot be read.
         """
         header = volume.Inode.read(self.call, vid, header_only=True).header
         if header.is_hypervolume or not header.name:
@@ -129,7 +129,7 @@ class VolumeStates:
         return VolumeHeader(header, count_objects(vid, owners))
 
     def state(self, vid: int) -> VolumeState:
-        """The one with that number.
+        """The volume or snapshot with that vid.
 
         :raises ObjectReadError: it cannot be read.
         """
@@ -166,7 +166,7 @@ class VolumeStates:
         return {decode_name(name): known[name][1] for name in working}
 
     def record(self, subject: str, last: Mapping[str, LastGood]) -> None:
-        """The cluster knows the last good backup or mirror state of the volumes with these ids."""
+        """Records the last good backup or mirror state of the volumes with these ids in the cluster."""
         wanted = {
             Expected(name, ANY_VOLUME): [Change(subject, name, last[identity].pack())]
             for name, (_, identity) in orders.settings(self.call, IDENTITY).items()
@@ -197,24 +197,25 @@ class VolumeStates:
         return found
 
     def incomplete(self) -> dict[str, str]:
-        """Volumes that are being filled, and what is said of them: ``is being restored ...``."""
+        """The volumes that are being filled, each with its note, such as ``is being restored ...``."""
         return {
             decode_name(name): text.partition(DETAILS)[0]
             for name, (_, text) in orders.settings(self.call, INCOMPLETE).items()
         }
 
-    # ---- frozen states
+    # ---- snapshots
 
     def freeze(
         self, names: Sequence[str], tag: str | Mapping[str, str], unless: Mapping[str, VolumeState] | None = None
     ) -> tuple[list[VolumeState], dict[str, str]]:
-        """Each volume has a snapshot with that tag; up to ``TOGETHER_MAX`` are of one moment. Those that can have none
-        are in the second part, with the reason.
+        """Takes a snapshot of each volume. Groups of up to ``TOGETHER_MAX`` are crash-consistent with each other.
+
+        Returns the snapshots, and the reason for each volume that cannot have one.
 
         :param tag: one for all, or one for each name.
-        :param unless: snapshots of volumes that need no new one if they are still as in that: each takes a number that
-            is never given again. Such volumes are in neither part.
-        :raises RequestError: the cluster makes none.
+        :param unless: earlier snapshots. A volume that is unchanged since its own gets no new one, because each
+            snapshot permanently uses up a vid. Such volumes are in neither result.
+        :raises RequestError: the cluster cannot take snapshots.
         """
         idle = self._idle(unless or {})
         while True:
@@ -222,13 +223,13 @@ class VolumeStates:
             woken = idle.keys() - self._idle(idle).keys()
             if not woken:
                 return frozen, refused
-            # What was written to them meanwhile may belong to what the others have: all are frozen anew.
+            # Their new writes may belong with data in the others' snapshots, so take all snapshots again.
             for state in frozen:
                 self.remove(state.name, state.tag)
             idle = {name: state for name, state in idle.items() if name not in woken}
 
     def _idle(self, states: Mapping[str, VolumeState]) -> dict[str, VolumeState]:
-        """Those of the snapshots after which nothing was written to the volume, nor freed."""
+        """The snapshots since which their volume has had no write and no discard."""
         if not states:
             return {}
         return {
@@ -240,9 +241,9 @@ class VolumeStates:
     def freeze_all(
         self, names: Sequence[str], tag: str | Mapping[str, str], *, incomplete: bool = False
     ) -> tuple[list[VolumeState], dict[str, str]]:
-        """As ``freeze``, whatever was written.
+        """As ``freeze``, but also for unchanged volumes.
 
-        :param incomplete: they are being filled, and complete at this moment.
+        :param incomplete: the volumes are being filled, but their content is complete at this moment.
         """
         frozen: list[VolumeState] = []
         refused: dict[str, str] = {}
@@ -276,7 +277,7 @@ class VolumeStates:
         except RequestError as error:
             if error.result != Result.VDI_EXIST or turn == self._gateways.turn:
                 raise
-            # Asked again, because the answer did not come: these are the snapshots that were made then.
+            # The command was resent after its answer was lost, so the first attempt has taken these snapshots.
             return [volume.find_vdi(self.call, name, tag=its).vid for name, its in zip(encoded, tags, strict=True)]
         return [int(frozen) for _, frozen in answer["vids"]]
 
@@ -295,16 +296,16 @@ class VolumeStates:
         return found
 
     def vid_of(self, name: str) -> int:
-        """The number of the working volume, also while it is being filled.
+        """The vid of the working volume, also while it is being filled.
 
         :raises RequestError: NO_VDI if there is none.
         """
         return int(orders.demand(self.call, commands.Users(name=encode_name(name), id=0, tag=b""))["vid"])
 
     def owners(self, vid: int, objects: int) -> bytes:
-        """The map: for each of so many objects four bytes, the number of the state that wrote it, zeros for none.
+        """The first ``objects`` entries of the block map. Each has four bytes with the object's owner, or 0.
 
-        Objects of frozen states never change, so where two maps name the same owner, the content is the same.
+        Objects of snapshots never change, so where two maps name the same owner, the content is the same.
         """
         length = min(objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
         return bytes(volume.read_object(self.call, inode_oid(vid), length, offset=MAP_OFFSET)) if length else b""
@@ -317,16 +318,16 @@ class VolumeStates:
         return read_record(self.call, state.vid).rstrip(b"\0").decode()
 
     def read(self, owner: int, index: int, offset: int, length: int) -> bytearray:
-        """Bytes of an object, by its owner.
+        """Reads bytes of the object with that owner and index.
 
-        :raises ObjectReadError: nobody has it.
+        :raises ObjectReadError: it cannot be read.
         """
         return volume.read_object(self.call, data_oid(owner, index), length, offset=offset)
 
     def changes(self, owner: int, before: int, index: int, object_bytes: int) -> Sequence[tuple[int, int]]:
-        """The (offset, length) of the ranges outside which two objects of frozen states are equal, in ascending order.
+        """The (offset, length) of the ranges outside which two objects of snapshots are equal, in ascending order.
 
-        Only a thin cluster can tell. For any other, this is the whole object.
+        Only a thin cluster knows them. For any other, this is the whole object.
 
         :param before: the owner of the object to compare with, or 0 for zeros.
         """
@@ -339,7 +340,7 @@ class VolumeStates:
         return bool(admin.cluster_info(self.call).flags & admin.FLAG_THIN)
 
     def roll_back(self, name: str, tag: str) -> int:
-        """The volume is as it was in that snapshot, whoever has it open. Returns its number.
+        """Rolls the volume back to that snapshot, even if a client has it open. Returns its new vid.
 
         :raises OrderRefused: there is no such snapshot.
         """
@@ -347,9 +348,9 @@ class VolumeStates:
         return int(orders.demand(self.call, command)["vid"])
 
     def remove(self, name: str, tag: str) -> None:
-        """The snapshot is gone, or was before. Its space comes back by and by.
+        """Deletes the snapshot if it exists. Its space is freed in the background.
 
-        :raises OrderRefused: somebody has it open.
+        :raises OrderRefused: a client has it open.
         """
         try:
             orders.delete(self.call, encode_name(name), tag=encode_name(tag))
@@ -358,7 +359,7 @@ class VolumeStates:
                 raise
 
     def remove_orphans(self, listed: Sequence[VolumeState]) -> None:
-        """The snapshots that backups, mirrors and exports have left of deleted volumes are gone.
+        """Deletes the snapshots that backups, mirrors and exports have left behind of deleted volumes.
 
         :param listed: all volumes and snapshots.
         """
@@ -381,12 +382,12 @@ class VolumeStates:
         origin: str,
         snapshots: Sequence[str] = (),
     ) -> NewVolume:
-        """A new volume that clients cannot open until it is complete; or the one that was begun from ``origin``.
+        """Creates a volume that clients cannot open until it is complete, or resumes the one begun from ``origin``.
 
         A program that still fills that one fails from now on.
 
         :param settings: of the volume once it is complete, by subject.
-        :param origin: as people are told.
+        :param origin: describes the source to operators.
         :param snapshots: tags of the snapshots that the volume is going to get, in order.
         :raises VdiExists: another volume has the name, or snapshots of one do and ``snapshots`` are wanted.
         :raises InvalidParameters: no volume can be so large.
@@ -417,9 +418,9 @@ class VolumeStates:
         return sorted((state for state in found if not is_temporary(state.tag)), key=lambda state: state.snap_id)
 
     def create(self, name: str, size_bytes: int, object_bytes: int, redundancy: str) -> VolumeState:
-        """A new volume, of which ``INCOMPLETE`` says something already.
+        """Creates a volume for a name that already has a note in ``INCOMPLETE``.
 
-        :raises RequestError: there can be none, and nothing is said of it any more.
+        :raises RequestError: the cluster cannot create it. The note is then removed.
         """
         policy = CopyPolicy.parse(redundancy)
         try:
@@ -435,11 +436,11 @@ class VolumeStates:
             if error.result != Result.VDI_EXIST:
                 orders.change_settings(self.call, [Change(INCOMPLETE, encode_name(name), None)])
                 raise
-            made = self.vid_of(name)  # asked again, because the answer did not come
+            made = self.vid_of(name)  # the request was resent after its answer was lost
         return self.state(made)
 
     def grow(self, state: VolumeState, size_bytes: int) -> VolumeState:
-        """The working volume has at least that size.
+        """Grows the working volume to at least that size.
 
         :raises ObjectWriteError: refused.
         """
@@ -456,7 +457,7 @@ def _without_volume(states: Sequence[VolumeState]) -> set[str]:
 
 
 def _is_same(state: VolumeState, before: VolumeState) -> bool:
-    """Nothing was written or freed between the two."""
+    """Whether nothing was written or freed between the two."""
     return (
         state.parent == before.vid
         and not state.own

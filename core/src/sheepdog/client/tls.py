@@ -4,7 +4,7 @@
     with Connection("10.0.0.1:7000", connect=secure(credentials)) as connection:
         ...
 
-Whoever answers must have a certificate of a node; its name and its address may be any.
+The server must present a node's certificate. Its name and address are not checked.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from sheepdog.toolkit.pki.credentials import reason
 
 
 class TlsSocket(ssl.SSLSocket):
-    """As a connection wants its socket: it can send several buffers, and says why it was closed."""
+    """A TLS socket for ``Connection``. It can send several buffers, and reports why it was closed."""
 
     def sendmsg(self, buffers: Iterable[Any]) -> int:  # type: ignore[override]  # there it only says that it cannot
-        """All of them are sent, unlike there."""
+        """Sends all buffers. The base class does not support this method."""
         sent = 0
         for buffer in buffers:
             self.sendall(buffer)
@@ -50,10 +50,10 @@ def secure(credentials: Credentials) -> Callable[[str], socket.socket]:
 
 
 def wrap(plain: socket.socket, address: str, credentials: Credentials) -> socket.socket:
-    """``plain`` with TLS around it, and a sheep at the other end.
+    """Wraps ``plain`` in TLS, and checks that the peer is a sheep.
 
-    :param address: of that sheep, for messages.
-    :raises ConnectError: there is none, or we do not believe each other; ``plain`` is closed.
+    :param address: the address of that sheep, for messages.
+    :raises ConnectError: the peer is not a sheep, or one side refuses the other's certificate. ``plain`` is closed.
     """
     context = credentials.client()
     context.sslsocket_class = TlsSocket

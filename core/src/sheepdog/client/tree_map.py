@@ -18,7 +18,7 @@ class TreeMap(BlockMap):
         self._inode = inode
         self._root = BtreeNode.unpack(memoryview(inode.buffer)[MAP_OFFSET:REFS_OFFSET])
         self._counter = inode.header.btree_counter
-        self._leaf: tuple[int, bytes] | None = None  # the one seen last; accesses come in runs
+        self._leaf: tuple[int, bytes] | None = None  # the leaf used last, because accesses are often sequential
 
     def get(self, index: int) -> int:
         return run(lookup(self._root, index), self._read_leaf)

@@ -2,7 +2,7 @@
 
 This is the client side of the protocol (docs/reference/wire-protocol.md#how-a-classic-client-uses-a-volume), request
 for request as the original's tools send it: the client splits by object, copies on write, and writes the map entry
-after each object that it created. It assumes to be the only writer of a volume, as every block client does.
+after each object that it created. It assumes that it is the only writer of a volume, as every block client does.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ RESULT_READONLY = Result.READONLY
 
 RECLAIM_ENTRIES = 128  # map entries cleared by one request
 
-FOLLOW_S = 30.0  # that a write waits for a snapshot to be complete
+FOLLOW_S = 30.0  # how long a write waits for a snapshot to complete
 FOLLOW_PAUSE_S = 0.2
 
 _VDI = Struct("<QIBBBBII8x")
-_OUTDATED = (Result.NO_OBJ, Result.READONLY, Result.NO_VDI)  # what a request may get that follows an outdated inode
+_OUTDATED = (Result.NO_OBJ, Result.READONLY, Result.NO_VDI)  # the results that an outdated inode can cause
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ class ObjectWriteError(RequestError):
 
 
 def unwritten(oid: int, result: int) -> ObjectWriteError:
-    """What is raised for an object that a sheep could not write, for the reason that ``result`` stands for."""
+    """The error for an object that a sheep could not write, with the reason that ``result`` stands for."""
     return ObjectWriteError(f"Failed to write object {format_oid(oid)}: {describe(result)}", result=result)
 
 
@@ -155,7 +155,7 @@ def create_vdi(
     shift: int = 0,
     snap_id: int = 0,
 ) -> FoundVdi:
-    """A new vdi exists.
+    """Creates a vdi.
 
     :param base_vid: the vdi or snapshot that it continues or clones; 0 for a fresh one.
     :param snap_id: not 0 to make ``base_vid``, the working vdi, a snapshot.
@@ -193,7 +193,7 @@ def create_like(call: Call, name: bytes, like: InodeHeader, *, base_vid: int, sn
 
 
 def delete_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> None:
-    """The vdi or snapshot is deleted. Its map must have been cleared before.
+    """Deletes the vdi or snapshot. Its map must have been cleared before.
 
     :raises RequestError: refused; the message is the result's text.
     """
@@ -202,7 +202,7 @@ def delete_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -
 
 
 def read_object(call: Call, oid: int, length: int, *, offset: int = 0, direct: bool = True) -> bytearray:
-    """``length`` bytes of an object; what lies behind its end reads as zeros.
+    """Reads ``length`` bytes of an object. Bytes beyond its end read as zeros.
 
     :raises ObjectReadError: refused.
     """
@@ -211,7 +211,7 @@ def read_object(call: Call, oid: int, length: int, *, offset: int = 0, direct: b
 
 
 def bytes_read(response: Response, oid: int, length: int) -> bytearray:
-    """As ``read_object``, of the answer to such a request."""
+    """Returns the data of a read's answer, or raises, as ``read_object`` does."""
     if response.result != Result.SUCCESS:
         raise ObjectReadError(f"Failed to read object {format_oid(oid)} {refused(response)}", result=response.result)
     if len(response.body) < length:
@@ -231,7 +231,7 @@ def write_object(
     cow_oid: int = 0,
     flags: int = 0,
 ) -> None:
-    """The bytes are on every current holder of the object.
+    """Writes the bytes to every current replica node of the object.
 
     :param create: make the object; its other bytes are zero, or those of ``cow_oid``.
     :param flags: DIRECT or CACHE.
@@ -286,14 +286,14 @@ class Inode:
     def map(self) -> BlockMap:
         """Which vid owns which data object."""
         if self._map is None:
-            # The map refers to a twin with the same buffer. In a reference cycle, the 12 MiB of each volume that was
-            # ever opened would wait for the garbage collector, which counts objects and not bytes.
+            # The map refers to a copy of this object that shares the buffer. With a reference cycle, the 12 MiB of each
+            # opened volume would wait for the garbage collector, which counts objects and not bytes.
             self._twin = copy(self)
             self._map = block_map(self._twin)
         return self._map
 
     def write(self, data: Buffer, *, offset: int = 0, flags: int = 0) -> None:
-        """The bytes are in the stored inode, not in ``buffer``.
+        """Writes the bytes to the stored inode, without changing ``buffer``.
 
         :raises ObjectWriteError: refused.
         """
@@ -308,14 +308,14 @@ class Inode:
         return read_object(self.call, oid, length)
 
     def write_node(self, oid: int, data: Buffer, *, create: bool, flags: int = 0) -> None:
-        """An object that holds a part of the map has that content.
+        """Writes an object that holds a part of the map.
 
         :raises ObjectWriteError: refused.
         """
         write_object(self.call, oid, data, copies=self.header.nr_copies, create=create, flags=flags)
 
     def write_header(self, header: InodeHeader, *, flags: int = Flag.DIRECT) -> None:
-        """The header is stored; bytes of it that nobody knows stay as they were read.
+        """Stores the header. The bytes after its known fields stay as they were read.
 
         :raises ObjectWriteError: refused.
         """
@@ -352,9 +352,9 @@ class Volume:
     """
 
     base = 0
-    """Where it begins in its objects: behind the header of an encrypted one (``client.plain``)."""
+    """The offset of the guest's data in the objects. It skips the header of an encrypted volume (``client.plain``)."""
     thin = True
-    """What has no object reads as zeros."""
+    """Whether holes read as zeros."""
 
     def __init__(self, inode: Inode, *, flags: int = 0) -> None:
         """:param flags: sent with every write (CACHE)."""
@@ -414,7 +414,7 @@ class Volume:
         return b"".join(self.read_piece(piece) for piece in split(self.base + offset, length, self.inode.object_bytes))
 
     def write_piece(self, piece: Piece, data: Buffer) -> None:
-        """The bytes are stored, and the map names the object.
+        """Writes the bytes, and adds the object to the map if it is new.
 
         :raises ObjectWriteError: refused.
         """
@@ -448,7 +448,7 @@ class Volume:
             done += piece.length
 
     def discard(self, offset: int, length: int) -> None:
-        """Whole objects inside the range are freed and read as zeros; the rest is left alone.
+        """Frees the whole objects inside the range, which then read as zeros. The rest is unchanged.
 
         :raises ObjectWriteError: refused.
         """
@@ -481,7 +481,7 @@ def _present_inode(former: Inode) -> Inode:
 
 
 def _present_vid(former: Inode) -> int:
-    """Asks the sheep, which also knows of a new name. If it does not tell this client, the volume keeps its name."""
+    """Asks the sheep, which also follows renames. If it refuses this client, the volume is found by its old name."""
     call, name = former.call, former.header.name
     names = b"".join(field.ljust(FIELD_BYTES, b"\0") for field in (name, b"", b"a client"))
     response = call(OPEN_VOLUME, ec_index=Action.OPEN, cow_oid=former.vid, copies=READ_ONLY | AS_STORED, body=names)
@@ -501,7 +501,7 @@ def _present_vid(former: Inode) -> int:
 def clear_map(
     inode: Inode, *, batch: int = RECLAIM_ENTRIES, pause_s: float = 0, entries_max: int | None = None
 ) -> None:
-    """All map entries are 0 (the first ``entries_max`` allocated ones), so the daemon drops the references.
+    """Clears the map, or its first ``entries_max`` allocated entries, so that the daemon drops the references.
 
     :param batch: allocated entries per request.
     :param pause_s: wait between two requests.
@@ -516,7 +516,7 @@ def clear_map(
 
 
 def set_tag(inode: Inode, tag: bytes) -> None:
-    """The stored inode has that tag.
+    """Writes the tag to the stored inode.
 
     :raises InvalidParameters: the tag does not fit into its field.
     :raises ObjectWriteError: refused.

@@ -14,10 +14,10 @@ from sheepdog.toolkit.volume_info import decode_name
 class VolumeState(NamedTuple):
     """A working volume, whose ``tag`` is empty, or a snapshot.
 
-    :param parent: what it began as, 0 for nothing.
+    :param parent: the vid of its parent; 0 for none.
     :param redundancy: ``2``, or ``4:2`` for an erasure code.
-    :param objects: so many have data; ``own`` of them are no ancestor's.
-    :param hyper: it cannot have snapshots.
+    :param objects: the number of objects with data, of which ``own`` do not belong to an ancestor.
+    :param hyper: it is a hypervolume, which cannot have snapshots.
     :param created: the creation time in its inode.
     """
 
@@ -37,7 +37,7 @@ class VolumeState(NamedTuple):
 
     @property
     def identity(self) -> str:
-        """Survives renames, and no other state of the cluster ever has it, even where vids are recycled."""
+        """Its stable id, which survives renames and is unique in the cluster, even where vids are recycled."""
         return stable_id(self.vid, self.created)
 
     @property

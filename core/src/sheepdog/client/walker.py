@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from sheepdog.client.headers import VolumeHeader
 
 FIRST_READ_BYTES = HEADER_BYTES + 8  # the header and, of a hypervolume, the head of its B-tree
-AT_ONCE = 128  # inodes of many
-TOLD_AT_ONCE = 4096  # volumes that a sheep tells of in one answer: 5 MB at most
-MAP_WITH_HEADER_BYTES = 24 << 10  # of those, read with the header: all that a volume of 24 GB has
+AT_ONCE = 128  # inodes that are read in one batch, if there are more than this
+TOLD_AT_ONCE = 4096  # headers in one answer of a sheep: at most 5 MB
+MAP_WITH_HEADER_BYTES = 24 << 10  # map bytes read with each header of a batch: enough for a 24 GB volume
 _LEAF_ENTRY_BYTES = 8
 _INNER_ENTRY_BYTES = 16
 
 
 class WalkedVdi:
-    """A vdi as far as it was read, or as the sheep told of it."""
+    """A vdi of a walk: the part of its inode that was read, or the header that the sheep supplied."""
 
     __slots__ = ("_call", "_counts", "_first", "buffer", "header", "parent_listed")
 
@@ -41,7 +41,7 @@ class WalkedVdi:
         self.parent_listed = True
 
     def read_map(self) -> None:
-        """The part of the map that the size of the vdi needs is in memory.
+        """Reads the part of the map that the size of the vdi needs.
 
         :raises ObjectReadError: refused.
         """
@@ -54,7 +54,7 @@ class WalkedVdi:
         else:
             length = 4 * min(header.objects, MAP_ENTRIES)
         if len(self.buffer) > FIRST_READ_BYTES and len(self.buffer) >= HEADER_BYTES + length:
-            self.buffer = self.buffer[: HEADER_BYTES + length]  # of many, the map came with the header
+            self.buffer = self.buffer[: HEADER_BYTES + length]  # the batch has read the map with the header
             return
         self.buffer = self.buffer[:HEADER_BYTES]
         if length:
@@ -63,7 +63,7 @@ class WalkedVdi:
 
     def inode(self) -> volume.Inode:
         """The vdi as an inode to work with, once the map was read."""
-        # A flat map may end with the volume; the root of a tree is looked at as a whole.
+        # A flat map may end with the volume, but the root of a B-tree needs its whole area.
         rest = INODE_BYTES - len(self.buffer) if self.header.is_hypervolume else 0
         return volume.Inode(self._call, self.buffer + bytes(rest))
 
@@ -74,7 +74,7 @@ class WalkedVdi:
         return allocated(map_view(self.buffer))
 
     def first_owner(self) -> int:
-        """Whose the first object is, 0 if there is none."""
+        """The owner of the first object; 0 if there is none."""
         if self._first is not None:
             return self._first
         index, owner = next(iter(self.items()), (0, 0))
@@ -119,12 +119,12 @@ def walk(
     """Every volume and snapshot that is not deleted, by VDI id.
 
     :param call: ``request`` of a connection, and ``read_all`` is its method of that name.
-    :param name: others are not wanted, though some may come.
+    :param name: only volumes of this name are needed, though others may be yielded too.
     :param maps: the maps are read, too, or their objects counted.
     :param entries: the entries of the maps are wanted, not only how many there are.
-    :param failed: is told the VDI id and the error of each inode that cannot be read, and the walk goes on without it.
-        The id is ``None`` for a malformed summary of many inodes, which are then read one by one. Without ``failed``,
-        the error is raised.
+    :param failed: is called with the VDI id and the error of each inode that cannot be read, and the walk continues
+        without it. The id is ``None`` for a malformed summary of many inodes, which are then read one by one. Without
+        ``failed``, the error is raised.
     :raises RequestError: the sheep does not list the volumes.
     :raises TransportError: it does not answer.
     """
@@ -156,7 +156,7 @@ def _raise(vid: int | None, error: Exception) -> None:
 
 
 def _first_reads(read_all: ReadAll, vids: Sequence[int], *, maps: bool, many: bool) -> Iterator[tuple[Response, int]]:
-    """(answer, length that was asked for) of the beginning of each inode. Of many they are read side by side."""
+    """(answer, requested length) for the beginning of each inode. With ``many``, the reads are pipelined."""
     at_once, length = 1, FIRST_READ_BYTES
     if many:
         at_once, length = AT_ONCE, HEADER_BYTES + MAP_WITH_HEADER_BYTES if maps else FIRST_READ_BYTES
@@ -168,9 +168,9 @@ def _first_reads(read_all: ReadAll, vids: Sequence[int], *, maps: bool, many: bo
 def _told(
     call: Call, vids: Sequence[int], failed: Failed, *, maps: bool
 ) -> Iterator[tuple[list[int], dict[int, VolumeHeader]]]:
-    """Parts of ``vids``, with what the sheep tells of the volumes in them.
+    """Yields batches of ``vids``, each with the headers that the sheep supplies for them.
 
-    :param maps: nothing is told of hypervolumes.
+    :param maps: omit the headers without object counts, which are those of hypervolumes.
     """
     from sheepdog.client.headers import volume_headers
 

@@ -41,7 +41,7 @@ class Farm:
     """One directory with any number of cluster snapshots. Different threads may store objects at once."""
 
     def __init__(self, path: str) -> None:
-        """The directory exists afterwards.
+        """Opens the directory, and creates it if it is missing.
 
         :raises FarmError: it cannot be made or read; the message has the lines to print.
         """
@@ -75,14 +75,14 @@ class Farm:
         return next((record for record in self.log.records if record.index == index), None)
 
     def add(self, defaults: SnapshotLog, tag: bytes, time: int, entries: Sequence[TrunkEntry]) -> None:
-        """The snapshot is in the log, durably.
+        """Adds the snapshot to the log, durably.
 
         :param defaults: the cluster's copies, policy and shift; kept from the first snapshot of a directory.
         :raises FarmError: the directory cannot be written.
         """
         trunk = self._store(pack_trunk(list(entries)))
         try:
-            # Also what an interrupted save has stored, and this one relies on.
+            # This also flushes the files that an interrupted save has stored, and that this one reuses.
             for number in range(256):
                 sync_directory(os.path.join(self._objects, f"{number:02x}"), if_supported=True)
             sync_directory(self._objects, if_supported=True)
@@ -103,7 +103,7 @@ class Farm:
             raise FarmError(str(error)) from error
 
     def store_object(self, data: Buffer) -> bytes:
-        """The digest under which ``load_object`` finds the data.
+        """Stores the data, and returns the digest under which ``load_object`` finds it.
 
         :raises FarmError: the directory cannot be written.
         """
@@ -180,7 +180,7 @@ class Farm:
     def _write(path: str, data: Buffer) -> None:
         import threading
 
-        # Under another name first: a file that is there is complete, whenever we are stopped.
+        # Write under a temporary name first, so that a file with its final name is complete even after a crash.
         temporary = f"{path}.{os.getpid()}.{threading.get_ident()}.tmp"
         try:
             with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as target:
@@ -196,7 +196,7 @@ class Farm:
 
 @contextmanager
 def _locked(directory: str) -> Iterator[None]:
-    """No other save changes the log meanwhile, where the file system has locks."""
+    """Keeps other saves from changing the log inside the block, if the file system has locks."""
     handle = os.open(directory, os.O_RDONLY)
     try:
         with suppress(OSError):

@@ -24,8 +24,8 @@ from sheepdog.model.vid_lists import pack_numbers
 from sheepdog.wire import commands
 from sheepdog.wire.opcodes import Flag, Op
 
-VDIS_MAX = (1 << 24) - 1  # numbers are 1 to this
-GAP_MAX = 256  # deleted volumes that are made for one name
+VDIS_MAX = (1 << 24) - 1  # vids are from 1 to this
+GAP_MAX = 256  # the most tombstones that are created for one name
 GAP_OLD_SHEEP_MAX = 1 << 16
 
 
@@ -72,7 +72,7 @@ def load(
     advance: Advance | None = None,
     room: RoomGuard | None = None,
 ) -> None:
-    """The cluster has these objects, and each name has a working volume on top of its newest snapshot.
+    """Writes these objects to the cluster, and gives each name a working volume on top of its newest snapshot.
 
     The cluster must be empty, and formatted with the defaults in ``farm.log``.
 
@@ -100,7 +100,7 @@ def load(
         its = announced[vid_of(oid)]
         volume.write_object(call, oid, data, copies=its.copies, policy=its.copy_policy, create=True, flags=Flag.DIRECT)
 
-    # Inodes last: whoever sees one can read its objects.
+    # Write the inodes last, so that a client that sees one can read its objects.
     ordered = sorted(entries, key=lambda entry: is_inode(entry.oid))
     at = 0
     while at < len(ordered):
@@ -115,7 +115,7 @@ def load(
 
 
 def _announce(call: Call, vid: int, copies: int, policy: int, shift: int) -> None:
-    """Every sheep knows the redundancy of the volume's objects. This comes before the first of them is written."""
+    """Announces the redundancy of the volume's objects to all nodes. Call it before writing the first object."""
     admin.expect(call(Op.NOTIFY_VDI_ADD, variant=volume.VDI_STATE_VARIANT.pack(0, vid, copies, 1, policy, shift)))
 
 
@@ -155,7 +155,7 @@ def _bury_one(call: Call, vid: int, like: InodeHeader) -> None:
 
 
 def _resume(call: Call, headers: list[InodeHeader]) -> None:
-    """Every name has a working vdi on top of its newest snapshot."""
+    """Creates a working volume on top of the newest snapshot of each name."""
     newest: dict[bytes, InodeHeader] = {}
     for header in headers:
         if header.name and (header.name not in newest or newest[header.name].snap_id < header.snap_id):

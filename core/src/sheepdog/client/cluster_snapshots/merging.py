@@ -1,9 +1,8 @@
-"""Loads some volumes of a cluster snapshot into a cluster that has others.
+"""Loads some volumes of a cluster snapshot into a cluster that has other volumes.
 
-Those others stay as they are. So nothing is formatted, and what is loaded cannot have the VDI ids that it was saved
-with, which may be somebody else's now: each vdi is made again as it came about, snapshot by snapshot, by writing what
-changed from one to the next. The caller deletes existing vdis of these names, once ``verify`` has found the saved ones
-whole.
+The other volumes stay unchanged, so the cluster is not formatted. The loaded volumes cannot keep their saved VDI ids,
+which other volumes may have now. Each is therefore recreated snapshot by snapshot, by writing the changes from one to
+the next. The caller deletes existing volumes with these names, once ``verify`` has found the saved ones intact.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class SavedVdi:
         return map_view(self.load(inode_oid(header.vdi_id)))
 
     def base_of(self, position: int) -> InodeHeader | None:
-        """What the snapshot at ``position`` is made from: its parent, else the one before it."""
+        """The base of the snapshot at ``position``: its parent if that was saved, otherwise the previous snapshot."""
         if not position:
             return None
         parent = self.headers[position].parent_vdi_id
@@ -109,7 +108,7 @@ def verify(saved: Sequence[SavedVdi]) -> int:
 
 
 def merge(call: Call, vdi: SavedVdi, discard: Callable[[bytes], None], advance: Advance = lambda count: None) -> None:
-    """The volume and its snapshots are as they were saved. Clients cannot open it before that.
+    """Restores the volume and its snapshots. Clients cannot open it until that is done.
 
     :param discard: is called with the name after any failure, while clients are still kept out, to delete what exists.
     :raises SheepdogError: the cluster refuses.
@@ -150,7 +149,7 @@ def _next(
 
 
 def _fill(call: Call, vdi: SavedVdi, position: int, inode: volume.Inode, advance: Advance) -> None:
-    """The working vdi has the content of that snapshot."""
+    """Writes the content of that snapshot to the working volume."""
     header = vdi.headers[position]
 
     def store(oid: int, data: bytes) -> None:
@@ -170,7 +169,7 @@ def _fill(call: Call, vdi: SavedVdi, position: int, inode: volume.Inode, advance
         changed.append(index)
         advance(1)
     if changed:
-        # What is between them stays what it is.
+        # The entries between the changed ones are rewritten with the same values.
         first, last = changed[0], changed[-1] + 1
         inode.write(bytes(entries[first:last]), offset=map_offset(first), flags=Flag.DIRECT)
     for number in range(header.vmstate_objects):

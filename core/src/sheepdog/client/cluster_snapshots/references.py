@@ -1,13 +1,13 @@
-"""References of loaded snapshots.
+"""Recomputes the reference counts of loaded snapshots.
 
-A saved inode carries the reference counts of the cluster that it came from, where others (working vdis, snapshots that
-are gone or that are not loaded) had references, too, and where ledgers told of those already dropped. Nothing of that
-exists in the cluster that is loaded into: with those counts an object would outlive everybody who can see it. So the
-counts are made new: of all loaded inodes that name an object one is its maker (generation 0, with as many copies of
-the reference as there are others) and the others have copies (generation 1, from which nobody copied).
+A saved inode has the reference counts of its source cluster. There, working volumes and snapshots that are not loaded
+had references too, and ledgers recorded those already dropped. None of that exists in the target cluster, so with the
+saved counts an object would outlive all volumes that refer to it. The counts are therefore recomputed. Among the loaded
+inodes that refer to an object, one is its creator (generation 0, with a count of all the others), and the others hold
+copies of its reference (generation 1, count 0).
 
-An object whose maker was deleted before, or is not loaded, gets the first that names it as its maker, and the number
-that goes with that: otherwise nobody could free it.
+If the creator of an object was deleted or is not loaded, the first inode that refers to the object becomes its creator,
+and the object gets the matching oid. Otherwise it could never be freed.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from sheepdog.model.overlays import volume_of
 
 
 class LoadedReferences:
-    """Learns who names what among the inodes that are loaded, then gives each its map and its pairs."""
+    """Collects the references of all loaded inodes, and then gives each a new map and (generation, count) pairs."""
 
     def __init__(self) -> None:
         self._named: Counter[int] = Counter()
         self._makers: dict[int, int] = {}
 
     def add(self, inode: bytes | bytearray) -> None:
-        """The inode will be loaded. All are added before anything is asked."""
+        """Registers an inode that will be loaded. Add all inodes before calling the other methods."""
         vid = InodeHeader.unpack(inode).vdi_id
         for index, owner in allocated(map_view(inode)):
             oid = data_oid(owner, index)
@@ -38,13 +38,13 @@ class LoadedReferences:
                 self._makers.setdefault(oid, vid)
 
     def oid(self, saved: int) -> int:
-        """What the saved object is called now."""
+        """The new oid of a saved object."""
         if not is_data(saved):
             return saved
         return data_oid(self._makers.get(saved, vid_of(saved)), index_of(saved))
 
     def renewed(self, inode: bytes | bytearray) -> bytearray:
-        """The inode with a map and references that hold among what is loaded."""
+        """The inode with a map and references that are correct among the loaded inodes."""
         vid = InodeHeader.unpack(inode).vdi_id
         made = bytearray(inode[:REFS_OFFSET]) + bytes(len(inode) - REFS_OFFSET)
         entries, pairs = map_view(made), refs_view(made)

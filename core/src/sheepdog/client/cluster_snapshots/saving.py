@@ -38,7 +38,7 @@ def snapshot_objects(volumes: Iterable[WalkedVdi], names: Collection[bytes] = ()
 
 
 def unread_snapshots(call: Call, vids: Sequence[int], names: Collection[bytes] = ()) -> list[int]:
-    """Those of the volumes that cannot be read which ``snapshot_objects`` may have wanted."""
+    """The vids among these unreadable ones that ``snapshot_objects`` might have selected."""
     known = absent_vdis(call, vids)
     return [vid for vid in vids if vid not in known or (known[vid].snapshot and _is_wanted(known[vid].name, names))]
 
@@ -56,7 +56,7 @@ def save(
     time_s: int,
     advance: Advance | None = None,
 ) -> None:
-    """The farm has a cluster snapshot with this tag, durably. After a failure its log is unchanged.
+    """Saves a cluster snapshot with this tag in the farm, durably. After a failure the farm's log is unchanged.
 
     :param calls: one for each thread that is to read objects.
     :param objects: from ``snapshot_objects``.

@@ -13,7 +13,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 Advance = Callable[[int], None]
-"""Is told how many more objects are done."""
+"""Is called with the number of objects that are newly done."""
 
 
 def for_each(
