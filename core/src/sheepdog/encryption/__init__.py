@@ -1,9 +1,9 @@
-"""Volumes that are encrypted where they are stored: their header, their keys and their cipher (docs/encryption.md).
+"""Encryption at rest: the header, the keys and the cipher of encrypted volumes (docs/encryption.md).
 
-An encrypted volume is a LUKS2 disk: a header with the keys, and behind it what guests see, encrypted by AES-XTS.
-``daemon.volume_io.encryption`` and ``client.plain`` put this between whoever uses a volume and what is stored.
+An encrypted volume is a LUKS2 disk: a header with the keys, followed by the guest's data, encrypted with AES-XTS.
+``daemon.volume_io.encryption`` and ``client.plain`` apply it between a volume's clients and its stored objects.
 
-``luks`` is the header, ``mark`` its beginning, ``keyslots`` what a passphrase does to it, ``sectors`` the cipher of the
-data; ``passphrases`` are found in files or by commands. The primitives are those of the library ``cryptography``, which
-``library`` imports, and of Python's ``hashlib``.
+``luks`` implements the header, ``mark`` recognizes it, ``keyslots`` creates and opens key slots, and ``sectors``
+encrypts the data. ``passphrases`` gets passphrases from files or commands. The primitives come from ``hashlib`` and
+from the library ``cryptography``, which ``library`` imports.
 """

@@ -1,8 +1,8 @@
-"""What a passphrase does to a LUKS2 header: a key slot is made with it, or gives the volume's key to it.
+"""Creates the key slots of a LUKS2 header, and opens them with a passphrase to get the volume's key.
 
-A slot holds the volume's key in 4000 stripes, all of which are needed to have it back, so that a slot is gone when only
-a part of it was overwritten (the anti-forensic splitter of the LUKS specification). The stripes are encrypted with a
-key that is derived from the passphrase.
+A slot holds the volume's key in 4000 stripes, all of which are needed to recover it. Overwriting any part of a slot
+thus destroys it (the anti-forensic splitter of the LUKS specification). The stripes are encrypted with a key that is
+derived from the passphrase.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ HASH = "sha256"
 STRIPES = 4000
 SLOT_SECTOR_BYTES = 512
 SALT_BYTES = 32
-# The second choice of RFC 9106, for where memory is dear: a sheep opens many volumes, perhaps on a small host.
+# The second recommendation of RFC 9106, for little memory: a sheep opens many volumes, perhaps on a small host.
 ARGON2_PASSES, ARGON2_KIB, ARGON2_LANES = 3, 64 << 10, 4
-# Headers of others may ask for more. Whoever wrote a volume's first bytes must not empty the memory of a sheep.
+# Other tools' headers may ask for more. These limits keep a crafted header from exhausting a sheep's memory.
 ARGON2_KIB_MAX = 1 << 20  # what cryptsetup takes at most, unless told otherwise
 ARGON2_PASSES_MAX, ARGON2_LANES_MAX, PBKDF2_ITERATIONS_MAX = 1000, 64, 100_000_000
-DIGEST_ITERATIONS = 1000  # of a random key, which nobody can guess
+DIGEST_ITERATIONS = 1000  # few, because the key is random and cannot be guessed
 
 
 class WrongPassphrase(InvalidParameters):
@@ -61,10 +61,10 @@ def make_slot(passphrase: bytes, key: bytes, area: Fields, random: Callable[[int
 
 
 def open_slot(slot: Fields, material: bytes, passphrase: bytes) -> bytes:
-    """The key that the slot gives for the passphrase: another one than the volume's if the passphrase is wrong.
+    """Decrypts the slot's key. If the passphrase is wrong, the result is not the volume's key.
 
     :param material: the slot's area, at least ``material_bytes`` of it.
-    :raises InvalidParameters: the slot is of a kind that is not known here.
+    :raises InvalidParameters: the slot is of an unsupported kind.
     """
     area, stripes = slot["area"], slot["af"]
     if area["encryption"] != CIPHER or stripes["type"] != "luks1":
@@ -81,7 +81,7 @@ def material_bytes(slot: Fields) -> int:
 
 
 def make_digest(key: bytes, random: Callable[[int], bytes]) -> Fields:
-    """By this a key is known to be the volume's."""
+    """The digest by which ``is_key`` recognizes the volume's key."""
     salt = random(SALT_BYTES)
     digest = hashlib.pbkdf2_hmac(HASH, key, salt, DIGEST_ITERATIONS)
     return {
@@ -150,7 +150,7 @@ def _xor(one: bytes, other: bytes) -> bytes:
 
 
 def _diffuse(block: bytes, hash_name: str) -> bytes:
-    """Every bit of a part depends on all bits of that part."""
+    """The diffusion function of LUKS: it hashes each part, so that every bit depends on all bits of its part."""
     size = hashlib.new(hash_name).digest_size
     parts = (
         hashlib.new(hash_name, number.to_bytes(4, "big") + block[at : at + size]).digest()[: len(block) - at]

@@ -1,9 +1,9 @@
 """The LUKS2 header that an encrypted volume begins with.
 
-It is there twice, each time 4 KiB of fields and 12 KiB of JSON; behind that lie the areas of the key slots, then the
+There are two copies, each with 4 KiB of fields and 12 KiB of JSON. The areas of the key slots follow, and then the
 payload. The format is that of the "LUKS2 On-Disk Format Specification" 1.1; every tool for LUKS2 opens such a disk.
 
-``subsystem`` says ``sheepdog``. A LUKS disk without that is a guest's own, and no business of ours.
+``subsystem`` says ``sheepdog``. A LUKS disk without that is a guest's own, and Sheepdog treats it as ordinary data.
 """
 
 from __future__ import annotations
@@ -48,11 +48,14 @@ class HeaderWrite(NamedTuple):
 
 
 class Header:
-    """The header of an encrypted volume. Methods that change it return what has to be written, in that order: whatever
-    ends the writing, the header is the old one or the new one."""
+    """The header of an encrypted volume.
+
+    A method that changes it returns the writes to make, in order. If they are interrupted at any point, the stored
+    header is the old one or the new one.
+    """
 
     def __init__(self, *, number: int, label: bytes, salt: bytes, uuid: bytes, settings: Fields) -> None:
-        """:param number: of the last change."""
+        """:param number: the sequence number of the last change."""
         self._number = number
         self._label = label
         self._salt = salt
@@ -62,9 +65,9 @@ class Header:
 
     @classmethod
     def read(cls, head: bytes | bytearray | memoryview) -> Header | None:
-        """The header that is in the first ``HEAD_BYTES`` of a volume; ``None`` if the volume is not encrypted by us.
+        """Parses the first ``HEAD_BYTES`` of a volume. Returns ``None`` if Sheepdog has not encrypted the volume.
 
-        :raises InvalidParameters: it is, in a way that is not known here, or the header is damaged.
+        :raises InvalidParameters: the header is damaged, or uses unsupported options.
         """
         head = bytes(head)
         copies = [head[at : at + COPY_BYTES] for at in (0, COPY_BYTES)]
@@ -94,7 +97,7 @@ class Header:
         """The header of a new volume with a new key.
 
         :param payload_offset: where the header ends, at least ``HEADER_BYTES_MIN``.
-        :param random: so many bytes that nobody can guess.
+        :param random: returns that many cryptographically secure random bytes.
         """
         key = random(keyslots.KEY_BYTES)
         segment = {
@@ -115,10 +118,10 @@ class Header:
         header = cls(number=0, label=b"", salt=random(64), uuid=uuid, settings=settings)
         return header, header.add(passphrase, key, random)
 
-    # ---- what it says
+    # ---- fields
 
     def _check(self) -> None:
-        """:raises InvalidParameters: the payload is encrypted in a way that is not known here."""
+        """:raises InvalidParameters: the payload is encrypted in an unsupported way."""
         segments, digests = self._settings["segments"], self._settings["digests"]
         segment = segments.get("0", {})
         if len(segments) != 1 or segment.get("type") != "crypt":
@@ -126,7 +129,7 @@ class Header:
         if segment["encryption"] != keyslots.CIPHER or segment.get("integrity"):
             raise InvalidParameters(f"the LUKS2 disk uses {segment['encryption']}; only {keyslots.CIPHER} is supported")
         self.payload_offset = int(segment["offset"])
-        """Where in the volume the part begins that guests see."""
+        """The offset in the volume at which the guest's data begins."""
         self.sector_bytes = int(segment["sector_size"])
         self._first = int(segment["iv_tweak"])
         if self.sector_bytes not in (512, 1024, 2048, 4096) or self.payload_offset % 4096 or self.payload_offset <= 0:
@@ -135,11 +138,11 @@ class Header:
             raise InvalidParameters(f"the first sector has the number {self._first}")
         (self._digest,) = (digest for digest in digests.values() if "0" in digest["segments"])
         self.mark = hashlib.sha256(f"{self._digest['salt']} {self._digest['digest']}".encode()).digest()
-        """The same for all volumes that have the same key: snapshots and clones have that of the original."""
+        """A fingerprint of the key. Snapshots and clones have the same one as their source."""
 
     @property
     def revision(self) -> str:
-        """Another one after each change of the keys."""
+        """A text that changes with each change of the keys."""
         return json.dumps([self.uuid, self._number, self._settings], sort_keys=True)
 
     def payload_bytes(self, volume_bytes: int) -> int:
@@ -180,15 +183,15 @@ class Header:
 
     @_understood()
     def is_key(self, key: bytes) -> bool:
-        """Whether it is the volume's."""
+        """Whether it is the volume's key."""
         return keyslots.is_key(self._digest, key)
 
     def cipher(self, key: bytes) -> SectorCipher:
-        """Of the payload, whose offsets begin with 0."""
+        """The cipher of the payload. Its offsets count from the start of the payload."""
         return SectorCipher(key, self.sector_bytes, first=self._first)
 
     def add(self, passphrase: bytes, key: bytes, random: Callable[[int], bytes]) -> list[HeaderWrite]:
-        """One more passphrase opens the volume.
+        """Adds a key slot for the passphrase.
 
         :raises InvalidParameters: all slots are in use.
         """
@@ -201,7 +204,7 @@ class Header:
         return [HeaderWrite(offset, material), *self._copies()]
 
     def remove(self, slot: int, random: Callable[[int], bytes]) -> list[HeaderWrite]:
-        """The passphrase of that slot opens the volume no more."""
+        """Removes the key slot, and overwrites its area with random bytes."""
         offset, length = self.area(slot)
         del self._settings["keyslots"][str(slot)]
         self._digest["keyslots"].remove(str(slot))
@@ -218,7 +221,7 @@ class Header:
         raise InvalidParameters(f"the volume has {len(taken)} keys, and no room for more: remove one first")
 
     def _copies(self) -> list[HeaderWrite]:
-        """The second copy goes first: the volume has a good one at any time, and the newer one counts."""
+        """The writes of both copies, the second first. One copy is always intact, and readers use the newer one."""
         self._number += 1
         text = json.dumps(self._settings, separators=(",", ":")).encode()
         if len(text) >= COPY_BYTES - _JSON_AT:
@@ -236,5 +239,5 @@ class Header:
 
 
 def _checksum(copy: bytes | bytearray) -> bytes:
-    """Of a copy whose checksum counts as zeros."""
+    """The checksum of a copy, computed with its checksum field as zeros."""
     return hashlib.sha256(copy[:_CHECKSUM_AT] + bytes(64) + copy[_CHECKSUM_AT + 64 :]).digest()

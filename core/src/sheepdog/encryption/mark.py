@@ -1,4 +1,4 @@
-"""How an encrypted volume is told from others, and how large it is. Apart, so that listings import nothing else."""
+"""Recognizes an encrypted volume, and computes its sizes. It is separate so that listings import nothing else."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SECTOR_BYTES = 4096
 MARK_BYTES = 512
 COPY_BYTES = 16 * 1024  # of each of the two copies of a header
 HEAD_BYTES = 2 * COPY_BYTES
-"""So much at the beginning of an encrypted volume tells how it is encrypted."""
+"""This many bytes at the beginning of an encrypted volume describe how it is encrypted."""
 MAGICS = (b"LUKS\xba\xbe", b"SKUL\xba\xbe")
 SUBSYSTEM = b"sheepdog"
 
@@ -30,15 +30,15 @@ def is_marked(begin: bytes | bytearray | memoryview, magic: bytes = MAGICS[0]) -
 
 
 def header_bytes(object_bytes: int) -> int:
-    """How much of a new volume is its header: whole objects, so that those of a guest's disk begin with one."""
+    """The header size of a new volume. It is whole objects, so that the guest's data starts at an object boundary."""
     return max(HEADER_BYTES_MIN, object_bytes)
 
 
 def stored_bytes(size_bytes: int, payload_offset: int) -> int:
-    """The size of a volume in which guests see ``size_bytes``, or a little more: sectors are whole."""
+    """The stored size of a volume in which guests see ``size_bytes``, rounded up to whole sectors."""
     return payload_offset + -(-size_bytes // SECTOR_BYTES) * SECTOR_BYTES
 
 
 def payload_bytes(volume_bytes: int, payload_offset: int) -> int:
-    """The other way round."""
+    """The inverse of ``stored_bytes``: the size that guests see."""
     return max(0, volume_bytes - payload_offset) // SECTOR_BYTES * SECTOR_BYTES

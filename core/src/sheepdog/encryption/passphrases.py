@@ -1,4 +1,4 @@
-"""Where the passphrase of a volume is: in a file, in a directory with a file for each volume, or with a command."""
+"""Gets the passphrase of a volume from a file, from a directory with a file for each volume, or from a command."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Passphrases:
         return read_passphrase(os.path.join(self._path, name))
 
     def knows(self, name: str) -> bool:
-        """Whether there seems to be one, as far as can be told at once."""
+        """Whether the volume seems to have a passphrase, judged without reading it or running a command."""
         if self._words or not os.path.isdir(self._path):
             return True
         return ".." not in name.split("/") and os.path.isfile(os.path.join(self._path, name))
@@ -74,13 +74,13 @@ class Passphrases:
 def read_passphrase(path: str) -> bytes:
     """The first line of the file, without blanks around it.
 
-    :raises ConfigError: the file cannot be read, is no text, or is empty.
+    :raises ConfigError: the file cannot be read, is not text, or is empty.
     """
     return passphrase_bytes(read_secret(path, "passphrase file"), f"the first line of {path}")
 
 
 def passphrase_bytes(text: str, what: str) -> bytes:
-    """What the key slots take: the same bytes on whichever system the text was typed.
+    """Normalizes a passphrase to the bytes for the key slots, which are the same on every system.
 
     :raises ConfigError: it is empty.
     """
