@@ -18,9 +18,9 @@ if _renameat2 is not None:
 
 
 def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) -> None:
-    """Names that were created, changed or removed in the directory so far survive power loss.
+    """Flushes the directory, so that all earlier creations, renames and removals in it survive a power loss.
 
-    :param if_supported: it is no error that the file system cannot flush directories, as SMB and some FUSE shares.
+    :param if_supported: ignore that a file system cannot flush directories, as with SMB and some FUSE shares.
     :raises OSError: the names may not be durable.
     """
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -34,7 +34,7 @@ def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) 
 
 
 def remove_path(path: str | os.PathLike[str]) -> None:
-    """Nothing has this name, also if a directory has taken the place of a file.
+    """Removes the file if it exists, or a directory tree that has taken its place.
 
     :raises OSError: it cannot be removed.
     """
@@ -56,7 +56,7 @@ def replace_file(source: str | os.PathLike[str], target: str | os.PathLike[str])
 
 
 def open_or_replace(path: str | os.PathLike[str], flags: int, mode: int) -> int:
-    """Opens or creates a file whose content can be done without. A new one replaces one that is unusable.
+    """Opens or creates a file whose content is expendable. An unusable file is replaced with a new one.
 
     :raises OSError: the directory does not take a new file either.
     """
@@ -70,7 +70,7 @@ def open_or_replace(path: str | os.PathLike[str], flags: int, mode: int) -> int:
 
 
 def exchange_names(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> bool:
-    """Each of the two names has the other's file, in one step. Returns False where the system cannot do that.
+    """Exchanges the files of the two names atomically. Returns False where the system cannot do that.
 
     :raises OSError: both names are as before.
     """

@@ -1,7 +1,7 @@
-"""Tells a file that this process cannot open from one that is damaged.
+"""Distinguishes a file that this process cannot open from one that is damaged.
 
 Permissions, a lack of descriptors or memory, a quota and a read-only file system say nothing about the content of a
-file. A node that took them for damage would replace intact data.
+file. A node that treated them as damage would replace intact data.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def is_inaccessible(error: OSError) -> bool:
 
 
 def inaccessible(error: OSError, path: str | os.PathLike[str]) -> ConfigError:
-    """The error that stops a start, for one of which ``is_inaccessible`` is true (since API 1.4)."""
+    """The error that stops a start, for an ``error`` that satisfies ``is_inaccessible`` (since API 1.4)."""
     advice = _ADVICE[error.errno or 0]
     return ConfigError(f"cannot open {os.fspath(path)}: {error.strerror}; {advice}. The node has not replaced it")
 

@@ -14,7 +14,7 @@ from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.toolkit.filestore.io import BLOCK_BYTES, nonzero_runs
 
 INSIDE = BLOCK_BYTES - 1
-PART_BYTES = 1 << 20  # that are looked at together
+PART_BYTES = 1 << 20  # the default size of one read
 
 
 def held(
@@ -25,7 +25,7 @@ def held(
     :param epoch: of a stale version, or ``None`` for the live shard.
     :param offset: a multiple of 4 KiB; what lies before is left out.
     :param part_bytes: the size of one read, a multiple of 4 KiB.
-    :raises ObjectNotFound: there is none. Whatever else a read raises, too.
+    :raises ObjectNotFound: there is no such shard. Other errors of a read are raised too.
     """
     at, size = offset, size_of(store, key, epoch)
     for begin, length in store.extents(key, epoch=epoch):
@@ -50,7 +50,7 @@ def size_of(store: ObjectStore, key: ShardKey, epoch: int | None) -> int:
 
 
 def digest(store: ObjectStore, key: ShardKey, *, epoch: int | None = None, without_zeros: bool) -> bytes:
-    """What two shards have in common exactly if they are equal.
+    """A digest for comparing the content of shards.
 
     :param without_zeros: SHA-1 of all blocks of 4 KiB that are not zero, then their numbers (u32) and the size (u64);
         otherwise SHA-1 of everything.

@@ -1,4 +1,4 @@
-"""The list of those who may use the cluster over HTTP, as front ends read it."""
+"""Reads the users of the HTTP service, for front ends."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def read_http_users(volumes: Volumes) -> Sequence[HttpUser]:
         return ()
     try:
         return await _read_copy(volume, 0)
-    except ProtocolError:  # while one copy is being written the other one is whole
+    except ProtocolError:  # while one copy is being written, the other one is intact
         return await _read_copy(volume, COPY_BYTES)
     finally:
         await volume.aclose()

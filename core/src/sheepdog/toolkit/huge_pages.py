@@ -1,13 +1,13 @@
-"""Memory for large bodies in huge pages, which is used again. For core alone.
+"""A pool of buffers in huge pages for large bodies. Only core uses it.
 
-The kernel handles a body page by page: it pins each one that is spliced, makes it a fragment of a packet, and copies
-fragment by fragment. With pages of 2 MiB a write of 4 MiB to three sheep takes an eighth less CPU. Most systems give
-such pages only to who asks, and the heap cannot: ``malloc`` has touched both ends of a buffer before anybody sees it.
+The kernel handles a body page by page: it pins each spliced page, makes it a fragment of a packet, and copies fragment
+by fragment. With pages of 2 MiB, a write of 4 MiB to three sheep takes an eighth less CPU. Most systems provide such
+pages only on request, which does not work for the heap: ``malloc`` has touched both ends of a buffer before it returns
+it. On a system without huge pages, the buffers have ordinary pages.
 
-Where the system has none, these are ordinary pages.
-
-Memory that the kernel may read at any later time (``splicing``) is *spent*: it gets new pages before its next use.
-Clearing huge pages costs less than the copy that is saved, getting small ones much more (``take_to_spend``).
+A buffer that the kernel may read at any later time (``splicing``) is *spent*: it gets new pages before its next use.
+Clearing huge pages costs less than the copy that this saves, but getting small ones costs much more
+(``take_to_spend``).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from typing import Final
 
 PAGE_BYTES: Final = 2 << 20
 LENGTH_MAX: Final = 4 * PAGE_BYTES
-KEPT_BYTES_MAX: Final = 32 << 20  # of each size, while nobody uses them
-TRIAL_EVERY: Final = 256  # uses of pages that are to be spent
+KEPT_BYTES_MAX: Final = 32 << 20  # the most idle memory that is kept for each size
+TRIAL_EVERY: Final = 256  # calls of ``take_to_spend`` between two probes for huge pages
 
 
 class _Pages:
-    """Some whole pages in a mapping of their own. What lies around them is never touched."""
+    """Aligned huge pages in a mapping of their own. The padding around them is never touched."""
 
     def __init__(self, size_bytes: int) -> None:
         self.mapping = mmap.mmap(-1, size_bytes + PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -37,7 +37,7 @@ class _Pages:
 
 
 class _Size:
-    """The mappings of so many pages."""
+    """The pool of mappings with ``count`` pages."""
 
     def __init__(self, count: int) -> None:
         self.size_bytes = count * PAGE_BYTES
@@ -56,8 +56,8 @@ class _Size:
         return memoryview(lent).cast("B")
 
     def _returned(self, pages: _Pages) -> None:
-        """With the last view of them, on any thread."""
-        with suppress(OSError):  # memory that is locked, which goes as a whole then
+        """Returns the pages to the pool. Called on any thread when their last view is freed."""
+        with suppress(OSError):  # madvise fails for locked memory; the whole mapping is then dropped
             if pages.spent:
                 pages.mapping.madvise(mmap.MADV_DONTNEED)
                 pages.spent = False
@@ -65,7 +65,7 @@ class _Size:
 
 
 class _Supply:
-    """Whether the system has huge pages at present: it may have none at all, or its memory may be in splinters."""
+    """Whether the system has huge pages at present. It may have none at all, or its memory may be fragmented."""
 
     def __init__(self) -> None:
         self._uses = 0
@@ -78,7 +78,7 @@ class _Supply:
         return self._plenty
 
     def _trial(self) -> bool:
-        """A single fault brings both ends of a page."""
+        """Probes for a huge page, in which a single page fault maps both ends."""
         pages = _Pages(PAGE_BYTES)
         pages.mapping[pages.start] = 1
         faults = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
@@ -89,27 +89,27 @@ class _Supply:
 _supply: Final = _Supply()
 _SIZES: Final = [_Size(pages + 1) for pages in range(LENGTH_MAX // PAGE_BYTES)]
 KINDS: Final = frozenset(size.lent for size in _SIZES)
-"""What ``obj`` of such memory is."""
+"""The types that ``memoryview.obj`` has for these buffers."""
 
 
 def take(length: int) -> memoryview | None:
-    """Memory of any content, in use as long as there is a view of it; ``None`` for a length that has no such memory."""
+    """An uninitialized buffer, in use while it has a view; ``None`` if the pool does not serve that length."""
     if not PAGE_BYTES <= length <= LENGTH_MAX:
         return None
     return _SIZES[(length - 1) // PAGE_BYTES].take()[:length]
 
 
 def take_to_spend(length: int) -> memoryview | None:
-    """As ``take``, for the body of an answer; ``None`` also where new pages would be dear."""
+    """As ``take``, for the body of an answer. Also returns ``None`` if new pages would be expensive."""
     return take(length) if length >= PAGE_BYTES and _supply.plenty() else None
 
 
 def spend(memory: memoryview) -> None:
-    """Nobody changes it any more, and its pages are never used again."""
+    """Marks the buffer as spent, so that its pages are never reused. The caller must not change it any more."""
     vars(memory.obj)["pages"].spent = True
 
 
 def give_back() -> None:
-    """What is not in use goes back to the kernel."""
+    """Returns the idle buffers to the kernel."""
     for size in _SIZES:
         size.free.clear()

@@ -76,7 +76,7 @@ def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
 
 
 def copy_range(source: int, target: int, offset: int, length: int) -> int:
-    """The kernel copies up to ``length`` bytes at ``offset`` to the same offset of ``target``. Returns how many.
+    """Copies up to ``length`` bytes at ``offset`` to the same offset of ``target`` in the kernel. Returns how many.
 
     :raises OSError: with ENOSYS if the system cannot do this, or with what ``copy_file_range`` reports.
     """

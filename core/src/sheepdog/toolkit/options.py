@@ -18,7 +18,7 @@ _PORT_MAX = 0xFFFF
 
 
 class OptionPart(NamedTuple):
-    """What stands between two commas.
+    """The text between two commas.
 
     :param key: in lower case; empty if the part cannot be a key, such as an address.
     :param value: ``None`` if there is no ``=`` behind the key.
@@ -58,13 +58,14 @@ class PluginOptions:
         words_max: int | None = 1,
         empty_values: bool = False,
     ) -> None:
-        """
+        """Parses and checks the options.
+
         :param plugin: its name, for messages.
         :param usage: tells the operator what to write instead, such as ``use PORT, then any of queues=N``.
-        :param keys: take a value.
-        :param flags: take no value.
-        :param words_max: how many words, such as addresses, may stand before the keys; ``None`` for any number.
-        :param empty_values: ``KEY=`` is valid.
+        :param keys: the keys that take a value.
+        :param flags: the keys that take no value.
+        :param words_max: how many words, such as addresses, may precede the keys; ``None`` for any number.
+        :param empty_values: whether ``KEY=`` is valid.
         :raises ConfigError: a part is none of these.
         """
         self._plugin = plugin
@@ -109,7 +110,7 @@ class PluginOptions:
         """The value as an integer.
 
         :param unit: for the message, such as ``milliseconds``.
-        :raises ConfigError: it is none, or is out of that range.
+        :raises ConfigError: it is not an integer, or is out of range.
         """
         text = self.get(key)
         if text is None:
@@ -132,7 +133,7 @@ class PluginOptions:
         """The first word as ``HOST:PORT``, where the operator may omit the host.
 
         :param default_host: empty stands for all interfaces. With another one, ``:PORT`` is refused as ambiguous.
-        :raises ConfigError: it is no such address.
+        :raises ConfigError: it is not such an address.
         """
         host, colon, port = self.word.rpartition(":")
         valid_port = port.isascii() and port.isdecimal() and len(port) < 20 and int(port) <= _PORT_MAX

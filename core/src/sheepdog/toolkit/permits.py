@@ -1,8 +1,8 @@
-"""The checks that the caller of the present task must still pass when its change takes effect.
+"""The permission checks that the current task's caller must still pass when its change takes effect.
 
-A request is authenticated when it arrives, by what the node knows then. It may wait for long, and a node that was
-frozen knows nothing of a revocation. So whoever authenticates leaves a check here, and the node repeats it once the
-change has its place in the order of all changes (``daemon.cluster.sequencer``).
+A node authenticates a request on arrival, by what it knows then. But the request may wait for a long time, and a node
+that was frozen does not know of a revocation. So the code that authenticates registers a check here, and the node
+repeats it once the change has its place in the total order (``daemon.cluster.sequencer``).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Space that a directory keeps in reserve for its own small files.
 
 A sheep on a full disk must still record epochs, serve reads and remove what is deleted. So the directory has a file of
-``RESERVE_BYTES``, and a write that finds no space gets a part of it. The file is filled up again when there is plenty
-of space. Only its size matters, and the original ignores it.
+``RESERVE_BYTES``, and a write that finds no space gets a part of it. The file is restored to its full size when there
+is plenty of space. Only its size matters, and the original ignores it.
 """
 
 from __future__ import annotations
@@ -72,14 +72,14 @@ class Reserve:
 class NoteFile:
     """A file of fixed length that is written in place, without waiting for a disk.
 
-    Not a memory map: where one finds no space, the process is killed.
+    It is not a memory map, because a write to one kills the process if the disk is full.
     """
 
     def __init__(self, path: str, length: int, *, reserved: int | None = None) -> None:
-        """The file exists, filled with zeros where nothing was.
+        """Opens the file, and creates it with zeros if it is missing.
 
-        :param reserved: so many bytes at its begin have their space already; all by default.
-        :raises ConfigError: there is no such file, and none can be made.
+        :param reserved: how many bytes at its start are preallocated; all by default.
+        :raises ConfigError: the file cannot be opened or created.
         """
         self._path = path
         self._reserve = Reserve(os.path.dirname(path))
@@ -103,14 +103,14 @@ class NoteFile:
             logger.warning("there is no space for all of %s", path)
 
     def read(self, offset: int, length: int) -> bytes:
-        """What was written there; zeros where that cannot be read."""
+        """Reads the range. Unreadable bytes are returned as zeros."""
         found = b""
         with suppress(OSError):
             found = os.pread(self._fd, length, offset)
         return found.ljust(length, b"\0")
 
     def write(self, offset: int, data: bytes) -> bool:
-        """Says whether the file has it. Trouble is logged once."""
+        """Writes the data, and returns whether that succeeded. Consecutive failures are logged once."""
         try:
             done = self._reserve.use(lambda: os.pwrite(self._fd, data, offset)) == len(data)
         except OSError as error:
@@ -123,17 +123,17 @@ class NoteFile:
         return done
 
     def flush(self) -> None:
-        """What was written survives power loss. Costs nothing if nothing was.
+        """Makes all earlier writes durable. It costs nothing if there are none.
 
-        :raises StoreDeviceError: that cannot be promised, now or ever.
+        :raises StoreDeviceError: this flush or an earlier one has failed. All later ones fail too.
         """
-        with self._flushing:  # a thread that comes during a flush must not go on before it has ended
+        with self._flushing:  # a thread that arrives during a flush must wait for its end
             if self._dirty and self._lost is None:
                 self._dirty = False
                 try:
                     os.fdatasync(self._fd)
                 except OSError as error:
-                    self._lost = error  # the next flush would succeed, without what this one should have written
+                    self._lost = error  # the next flush would succeed, although this one's data is lost
         if self._lost is not None:
             raise StoreDeviceError(f"flushing {self._path}: {self._lost.strerror}")
 

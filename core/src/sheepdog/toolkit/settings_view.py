@@ -36,12 +36,12 @@ def size_of(subject: str, name: bytes, text: str | None) -> int:
 def _tell(changed: Callable[[bytes | None], None], name: bytes | None) -> None:
     try:
         changed(name)
-    except Exception:  # the other followers must hear of it, and the other rows of the change must be applied
+    except Exception:  # the other followers must still be called, and the other rows must be applied
         logger.exception("a follower of the setting %r has failed", name)
 
 
 class View:
-    """Answers all reads, and tells the followers of each change."""
+    """Answers all reads, and notifies the followers of each change."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -61,7 +61,7 @@ class View:
         return None if setting is None else setting.text
 
     def present_name(self, name: bytes) -> bytes:
-        """What the volume is called that had the name last; the name itself if one has it now, or never had."""
+        """The current name of the volume that last had this name; the name itself if it is in use, or never was."""
         text = self.text(FORMER, name)
         return name if text is None else encode_name(text)
 
@@ -76,7 +76,7 @@ class View:
         return self.present_name(name)
 
     def subjects(self) -> list[str]:
-        """Those that have a setting."""
+        """The subjects that have a setting."""
         return [subject for subject, its in self._by_subject.items() if its]
 
     def items(self) -> Iterator[tuple[Key, Setting]]:
@@ -86,13 +86,13 @@ class View:
         return sum(map(len, self._by_subject.values()))
 
     def show(self, key: Key, setting: Setting | None) -> None:
-        """The setting is in force, or none is."""
+        """Applies a setting, or its removal, and notifies its followers."""
         self._keep(key, setting)
         for changed in self.followers.get(key[0], ()):
             _tell(changed, key[1])
 
     def replace(self, settings: Iterable[tuple[Key, Setting]]) -> None:
-        """Only these are in force."""
+        """Replaces all settings, and notifies all followers."""
         self._by_subject, self.names, self.size_bytes = {}, {}, 0
         self.labelled.clear()
         for key, setting in settings:

@@ -2,9 +2,10 @@
 
 Their formats are released, and most have no room for a checksum. A *seal* in an extended attribute therefore has the
 checksum and a serial number, and the file in ``copies/`` has the same seal in front of the same content. A reader takes
-the copy if the file is missing, damaged or older, but not if it is merely inaccessible. A file without a seal counts
-if it can be parsed, because an earlier release or the operator has written it. One that does not match its seal
-never counts, because a wrong bit often leaves it parsable, and a power loss may have taken its unflushed copy.
+the copy if the file is missing, damaged or older, but not if it is merely inaccessible. A file without a seal is
+accepted if it can be parsed, because an earlier release or the operator has written it. One that does not match its
+seal is never accepted, because a flipped bit often leaves it parsable, and a power loss may have destroyed its
+unflushed copy.
 
 Nothing is sealed or copied while the directory ``copies`` does not exist, as in a classic cluster.
 """
@@ -64,13 +65,13 @@ def _seal(serial: int, data: bytes) -> bytes:
 
 
 def _serial(seal: bytes, data: bytes) -> int:
-    """0 unless the seal is that of the data."""
+    """The serial number in the seal; 0 if the seal does not match the data."""
     serial = _SEAL.unpack(seal)[0] if len(seal) == _SEAL.size else 0
     return serial if seal == _seal(serial, data) else 0
 
 
 def _read_copy(base: str, name: str, *, needed: bool = False) -> tuple[int, bytes]:
-    """Its serial, which is 0 if there is no intact one, and its content.
+    """The copy's serial number, which is 0 if there is no intact copy, and its content.
 
     :raises OSError: it is ``needed``, and inaccessible.
     """
@@ -85,7 +86,7 @@ def _read_copy(base: str, name: str, *, needed: bool = False) -> tuple[int, byte
 
 
 def _read_file(path: str) -> tuple[bytes, bytes]:
-    """Its seal, which may be empty, and its content."""
+    """The file's seal, which may be empty, and its content."""
     with open(path, "rb") as file:
         seal = b""
         with suppress(OSError):
@@ -102,7 +103,7 @@ def _parses(name: str, data: bytes) -> bool:
 
 
 def _choose(base: str, name: str) -> tuple[bytes | None, str]:
-    """The content, and what is wrong with the file if that is the copy's."""
+    """The content to use and, if it comes from the copy, what is wrong with the file."""
     serial, copy = _read_copy(base, name)  # first, because a writer replaces it last
     try:
         seal, data = _read_file(os.path.join(base, name))
@@ -150,9 +151,9 @@ def write_state_file(
     *,
     follows: Callable[[os.stat_result], None] | None = None,
 ) -> None:
-    """The file has this content durably. Its copy is written without a flush.
+    """Replaces the file atomically and durably. Its copy is written without a flush.
 
-    :param follows: called when the new file is whole and does not have its name yet.
+    :param follows: called when the new file is complete, before it is renamed.
     :raises OSError: the file has its old or its new content.
     """
     path, seal = os.path.join(base, name), b""
@@ -180,7 +181,7 @@ def write_state_file(
 
 
 def write_copy(base: str, name: str, sealed: bytes) -> None:
-    """The copy has this content, without a flush, or there is none."""
+    """Replaces the copy, without a flush. If that fails, it removes the copy."""
     path = _copy_path(base, name)
     temporary = f"{path}.{next(_numbers)}{TEMPORARY}"
     try:
@@ -188,13 +189,13 @@ def write_copy(base: str, name: str, sealed: bytes) -> None:
             file.write(sealed)
         replace_file(temporary, path)
     except OSError:
-        for doomed in (temporary, path):  # no copy is better than an outdated one
+        for doomed in (temporary, path):  # an outdated copy is worse than none
             with suppress(OSError):
                 remove_path(doomed)
 
 
 def remove_copy(base: str, name: str) -> None:
-    """The file is about to be removed on purpose.
+    """Removes the copy durably, before the file is removed on purpose.
 
     :raises OSError: the copy may still exist.
     """
@@ -204,9 +205,9 @@ def remove_copy(base: str, name: str) -> None:
 
 
 def protect(base: str, name: str, write: Callable[[str, bytes], None]) -> None:
-    """The file and its copy are intact and equal, if one of them was intact. No other thread may write them.
+    """Repairs the file from its copy, or the copy from the file. No other thread may write them meanwhile.
 
-    :param write: has ``write_state_file`` called.
+    :param write: calls ``write_state_file``.
     :raises OSError: neither can be read.
     """
     data, fault = _choose(base, name)
@@ -220,7 +221,7 @@ def protect(base: str, name: str, write: Callable[[str, bytes], None]) -> None:
 
 
 def refresh_copy(base: str, name: str) -> None:
-    """The file, which is right, has a seal and a copy, if files have copies here."""
+    """Seals and copies a file that is known to be right, if this base directory keeps copies."""
     path, (serial, copy) = os.path.join(base, name), _read_copy(base, name)
     with suppress(OSError):
         former, data = _read_file(path)

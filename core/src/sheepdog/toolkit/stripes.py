@@ -1,10 +1,10 @@
-"""Stripes become strips, and strips stripes: what every erasure code does besides its arithmetic.
+"""Splits stripes into shards and reassembles them, which every erasure code needs besides its arithmetic.
 
 Python has no strided copy of blocks larger than eight bytes. ``native/stripes.c`` has one, and so has the C interface
-of the interpreter, which serves where nothing could be compiled: ``PyBuffer_FromContiguous`` spreads bytes over any
-strided array (stable since 3.11). It reads the stripes once, in order; its sibling ``ToContiguous`` would go through
-them for each strip and copy everything twice. The way back is a slice assignment between two memoryviews whose items
-are whole strips.
+of the interpreter, which is the fallback without a compiler: ``PyBuffer_FromContiguous`` spreads bytes over any strided
+array (stable since 3.11). It reads the stripes once, in order; its sibling ``ToContiguous`` would go through them for
+each shard and copy everything twice. The way back is a slice assignment between two memoryviews whose items are whole
+stripe units.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _view_of.restype = ctypes.py_object
 
 
 class _Pinned:
-    """The address of a contiguous buffer, read-only ones included, good inside ``with``."""
+    """The address of a contiguous buffer, read-only ones included, valid inside ``with``."""
 
     __slots__ = ("_view",)
 
@@ -101,8 +101,9 @@ def _gather_by_interpreter(target: memoryview, stripes: Buffer, strips: int, str
 def scatter_strip(target: memoryview, strip: Buffer, index: int, strips: int, strip_bytes: int) -> None:
     """Copies the units of one shard to their positions in the stripes of ``target`` (since API 1.1).
 
+    ``strip`` is the shard's data, with one unit for each stripe of ``target``.
+
     :param target: whole stripes of ``strips * strip_bytes`` bytes, writable.
-    :param strip: one unit for each stripe of ``target``.
     :raises ValueError: the sizes do not fit together.
     """
     _scatter(target, strip, index, strips, strip_bytes)

@@ -1,6 +1,6 @@
 """Text files: those that people wrote, in whatever encoding their editor saved them, and those that we write.
 
-UTF-8 and UTF-16 are understood, with or without a byte-order mark, which is no part of the text. Lines may end as on
+UTF-8 and UTF-16 are understood, with or without a byte-order mark, which is not part of the text. Lines may end as on
 any system.
 """
 
@@ -18,7 +18,7 @@ from sheepdog.toolkit.directories import replace_file
 def read_text(path: str) -> str:
     """The text of a file; its lines end with ``\\n`` alone.
 
-    :raises ConfigError: it cannot be read, or is no text; the message says why, and does not name the file.
+    :raises ConfigError: it cannot be read, or is not text; the message says why, and does not name the file.
     """
     try:
         with open(path, "rb") as file:

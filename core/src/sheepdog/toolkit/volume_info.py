@@ -10,7 +10,7 @@ from sheepdog.model.timestamps import unix_time
 
 
 def decode_name(name: bytes) -> str:
-    """A VDI name or tag as text; bytes that are no UTF-8 survive the way back."""
+    """Decodes a VDI name or tag. Bytes that are not UTF-8 survive the round trip through ``encode_name``."""
     return name.decode("utf-8", "surrogateescape")
 
 

@@ -1,7 +1,7 @@
-"""SHA-1 of object files, remembered beside files that are read-only.
+"""Computes the SHA-1 of object files, and caches it in extended attributes of read-only ones.
 
-The original keeps the digest of a snapshot's object in an attribute and believes it for ever. Here a second attribute
-says of which modification time and size the digest was taken, so that a file that changed since is hashed again.
+The original keeps the digest of a snapshot's object in an attribute, and trusts it forever. Here a second attribute
+records the file's modification time and size at the time of hashing, so that a changed file is hashed again.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ DIGEST_OF_ATTRIBUTE = "user.obj.sha1.of"  # modification time and size the diges
 
 _DIGEST_OF = Struct("<QQ")
 _DIGEST_BYTES = 20
-# A file changed twice within one tick of the kernel's clock can show one time for both. A digest is remembered only
-# if the clock has gone on by more than any tick since the last change.
+# Two changes within one tick of the kernel's clock can have the same modification time. So a digest is cached only if
+# more than a tick has passed since the last change.
 _SETTLED_NS = 100_000_000
 
 
 def digest_file(path: str, *, cache: bool) -> bytes:
     """SHA-1 of all bytes of the file.
 
-    :param cache: the file is read-only: believe and leave a note of the digest beside it.
+    :param cache: the file is read-only, so use and store a cached digest.
     """
     with io.opened(path, os.O_RDONLY) as fd:
         before = os.fstat(fd)
@@ -46,10 +46,10 @@ def digest_file(path: str, *, cache: bool) -> bytes:
 
 
 def forget_digest(path: str) -> None:
-    """No digest lies beside the file. Mostly none did, and one question costs less than two refusals."""
+    """Removes the cached digest. Usually there is none, and one listing costs less than two failed removals."""
     try:
         attributes = os.listxattr(path)
-    except OSError:  # none is possible here
+    except OSError:  # the file system has no extended attributes
         return
     for attribute in attributes:
         if attribute in (DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE):
@@ -58,11 +58,11 @@ def forget_digest(path: str) -> None:
 
 
 def _remembered_digest(fd: int, of: bytes) -> bytes | None:
-    """The digest beside the file if it was taken of exactly this modification time and size.
+    """The cached digest, if it was computed for exactly this modification time and size.
 
-    One that the original left has no such note and is not believed: it would hide that the file changed since.
+    A digest from the original lacks that record. It is ignored, because it could hide a change of the file.
     """
-    with suppress(OSError):  # none there, or none possible
+    with suppress(OSError):  # the attribute is missing or unsupported
         if os.getxattr(fd, DIGEST_OF_ATTRIBUTE) == of:
             digest = os.getxattr(fd, DIGEST_ATTRIBUTE)
             return digest if len(digest) == _DIGEST_BYTES else None

@@ -1,4 +1,4 @@
-"""The optional interface of a store whose shards core may transfer straight from and to its files."""
+"""The optional interface of a store whose shards core may transfer directly from and to its files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sheepdog.toolkit.net.file_ranges import FileRange
 file_io = io
 """The module with the file primitives of ``FileStore``: whole reads and writes, holes, direct I/O. Provisional."""
 native_io = native
-"""The extension in C that transfers cached blocks with a ``Ticket``. Only usable if the ticket is true. Provisional."""
+"""The C extension that transfers cached blocks by a ``Ticket``, which must not be empty. Provisional."""
 
 
 class DirectFiles(ObjectStore):

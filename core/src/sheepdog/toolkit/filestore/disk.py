@@ -1,7 +1,7 @@
-"""One disk directory of the file-per-object store: its identity, its weight, what lies in it.
+"""One disk directory of the file-per-object store: its identity, its weight and its files.
 
-A disk is known by device, inode number and the attribute ``user.md.size``. All three are looked at again whenever a
-file is missing, so that an unmounted, moved or deleted directory shows as a failed disk and not as lost objects
+A disk is identified by device, inode number and the attribute ``user.md.size``. All three are checked again whenever a
+file is missing, so that an unmounted, moved or deleted directory appears as a failed disk and not as lost objects
 (docs/reference/on-disk.md#object-directories).
 """
 
@@ -29,10 +29,10 @@ logger = logging.getLogger(__name__)
 STALE = ".stale"
 PACKS = "packs"  # holds the objects of a thin cluster (the store plugin of that name)
 HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
-TEMPORARY = ".tmp"  # anywhere in a name: never finished, removed at start
-SPARE = "spare."  # begins the name of a file in the stale area that is none of a set-aside version (filestore_spares)
+TEMPORARY = ".tmp"  # anywhere in a name: an unfinished file, which is removed at the start
+SPARE = "spare."  # the prefix of the files in the stale area that are not stale versions (``spares``)
 WEIGHT_ATTRIBUTE = "user.md.size"
-LABEL_FILE = "sheepdog.id"  # the daemon's: says which disk this is
+LABEL_FILE = "sheepdog.id"  # the daemon's file that identifies this disk
 DIRECTORY_MODE = 0o770
 ROOM_BYTES = 64 << 20
 """The space of a disk that new data must leave free for maps and epochs. A small disk keeps a twentieth instead."""
@@ -53,7 +53,7 @@ def file_name(key: ShardKey) -> str:
 
 
 def parse_file_name(name: str) -> tuple[ShardKey, int | None] | None:
-    """The shard, and the epoch if the name is that of a set-aside version; ``None`` for a file that is not ours."""
+    """The shard, and the epoch if it is a stale version; ``None`` for a file that does not belong to the store."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
@@ -69,7 +69,7 @@ class DiskReplaced(StoreDeviceError):
 
 
 class Layout(ABC):
-    """Says in which directory of a disk each object's file is. A ``FileStore`` plugin defines only this."""
+    """Maps each object to a directory of a disk. A ``FileStore`` plugin defines only this."""
 
     @abstractmethod
     def directory(self, oid: int) -> str:
@@ -81,7 +81,7 @@ class Layout(ABC):
 
 
 class Disk:
-    """A directory in use. Construction prepares it and removes what was never finished.
+    """A disk directory in use. The constructor prepares it, and removes unfinished files.
 
     :raises StoreError: it cannot be used; the message says why.
     """
@@ -89,7 +89,8 @@ class Disk:
     def __init__(
         self, path: str, layout: Layout, *, empty: bool = False, reserved_bytes: Callable[[str], int] | None = None
     ) -> None:
-        """
+        """Opens the disk.
+
         :param path: absolute, without trailing slashes.
         :param empty: erases the directory, as for a disk that is plugged into a running node.
         :param reserved_bytes: as in ``StoreOptions``.
@@ -108,7 +109,7 @@ class Disk:
                 self._remove_contents()
             status = os.stat(path)
             self._identity = (status.st_dev, status.st_ino)
-            self._lost = ""  # why what was written here cannot be trusted to be on the disk
+            self._lost = ""  # set after a failed flush: why earlier writes may be lost
             self.weight_bytes = self._recorded_weight() or self._record_weight(self._weighed_free_bytes())
             self.make_directories()
             self._remove_unfinished()
@@ -122,16 +123,16 @@ class Disk:
         except OSError as error:
             if error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise StoreError(f"multi-disk support need xattr feature for path: {self.path}") from error
-            if error.errno not in _FULL:  # then it had attributes once
+            if error.errno not in _FULL:  # a full disk still supports attributes
                 raise StoreError(f"cannot use {self.path}: {error.strerror}") from error
 
     # ---- identity and errors
 
     def check(self) -> None:
-        """The directory is still the one that was opened.
+        """Checks that the directory is still the one that was opened.
 
-        :raises StoreDeviceError: it is gone, it is another one (something was unmounted), it cannot be read, or lost
-            what was written.
+        :raises StoreDeviceError: it is gone, was replaced (as by an unmount), cannot be read, or has had a failed
+            flush.
         """
         self.refuse_if_lost()
         try:
@@ -144,7 +145,7 @@ class Disk:
         raise DiskReplaced(f"disk {self.path} failed: another directory is there now", path=self.path)
 
     def lose(self, error: OSError, what: str) -> StoreDeviceError:
-        """A flush failed, for whatever reason: some of what was written before is gone, and no later flush counts."""
+        """Records a failed flush and returns its error. Earlier writes may be lost, so all later flushes fail too."""
         self._lost = self._lost or f"{what}: {error.strerror}"
         return self._failure()
 
@@ -157,7 +158,7 @@ class Disk:
         return StoreDeviceError(f"disk {self.path} failed: {self._lost}", path=self.path)
 
     def trouble(self, error: OSError, what: str) -> StoreError:
-        """The contract's error for one of the operating system; what a missing file means is for callers to judge."""
+        """Converts an ``OSError`` to the contract's error. The caller decides what a missing file means."""
         if error.errno in _FULL:
             return StoreFull(f"no space on {self.path} for {what}")
         if error.errno in BUSY:
@@ -180,7 +181,7 @@ class Disk:
         return weight_bytes
 
     def free_bytes(self) -> int:
-        """As the file system says now."""
+        """The free space that the file system reports now."""
         status = os.statvfs(self.path)
         return status.f_frsize * status.f_bavail
 
@@ -188,7 +189,7 @@ class Disk:
         return self.free_bytes() + (self._reserved_bytes(self.path) if self._reserved_bytes else 0)
 
     def refuse_if_crowded(self, size_bytes: int) -> None:
-        """A new file of that size leaves room for what cannot be refused: epochs, maps, the removal of other files.
+        """Checks that a new file of that size leaves space for epochs, maps and removals, which must not fail.
 
         :raises StoreFull: it does not.
         """
@@ -221,7 +222,7 @@ class Disk:
         return used
 
     def info(self) -> DiskInfo:
-        """Path and usage as measured now; a failing disk has nothing."""
+        """Measures the usage. A failing disk reports no used and no free space."""
         try:
             usage = Usage(self._used_bytes(), self.free_bytes(), self.weight_bytes)
         except (OSError, StoreError) as error:
@@ -230,13 +231,13 @@ class Disk:
         return DiskInfo(self.path, usage)
 
     def reweigh(self) -> None:
-        """The recorded weight is what the disk could hold now: its objects and the free space."""
+        """Records the disk's current capacity as its weight: its objects plus the free space."""
         try:
             self.weight_bytes = self._record_weight(self._used_bytes() + self._weighed_free_bytes())
         except OSError as error:
             raise self.trouble(error, "measuring") from error
 
-    # ---- what lies in it
+    # ---- contents
 
     def live(self) -> Iterator[ShardKey]:
         """Live shards in no order."""
@@ -263,7 +264,7 @@ class Disk:
             raise self.trouble(error, "listing") from error
 
     def make_directories(self) -> None:
-        """Every directory of the layout and the stale area exist."""
+        """Creates the directories of the layout and the stale area, if they are missing."""
         for directory in (*self._layout.directories(), STALE):
             os.makedirs(os.path.join(self.path, directory), DIRECTORY_MODE, exist_ok=True)
 
@@ -276,11 +277,11 @@ class Disk:
                     io.unlink_if_there(os.path.join(base, name))
 
     def spares(self) -> list[str]:
-        """Paths of the spares that lie in the stale area."""
+        """The paths of the spare files in the stale area."""
         return [os.path.join(self.path, STALE, name) for name in sorted(self._names(STALE)) if _is_spare(name)]
 
     def purge_stale(self) -> None:
-        """No version is in the stale area."""
+        """Removes all versions from the stale area."""
         base = os.path.join(self.path, STALE)
         for name in self._names(STALE):
             if _is_spare(name):
@@ -291,7 +292,7 @@ class Disk:
                 raise self.trouble(error, "purging") from error
 
     def wipe(self) -> None:
-        """Nothing is left but empty directories, also of other layouts; on return this survives power loss."""
+        """Durably removes all files, including those of other layouts, and recreates the empty directories."""
         self.check()
         try:
             self._remove_contents()
@@ -344,13 +345,13 @@ def left_by_another(path: str, layout: Layout) -> str | None:
                             return f"{entry.name}/{name}"
                 elif "" not in known and _is_object(entry.name):
                     return entry.name
-    except OSError as error:  # taking the disk into use will tell
+    except OSError as error:  # opening the disk will report it
         logger.debug("cannot inspect %s: %s", path, error)
     return None
 
 
 def refuse_another_layout(path: str, layout: Layout) -> None:
-    """:raises ConfigError: objects lie on the disk where another layout puts them."""
+    """:raises ConfigError: the disk has objects in the layout of another store."""
     found = left_by_another(path, layout)
     if found is not None:
         raise ConfigError(
@@ -365,11 +366,12 @@ def _is_object(name: str) -> bool:
 
 
 class Paths(dict[ShardKey, str]):
-    """Where each shard belongs under one set of disks; swapped as a whole when that changes. Remembers strings only."""
+    """Caches the path of each shard for one set of disks. A change of the set replaces the whole object."""
 
     def __init__(self, disks: tuple[Disk, ...], layout: Layout, node: NodeId | None, drained: str = "") -> None:
-        """
-        :param node: whose vnodes the disks have, ``None`` where vnodes do not belong to disks.
+        """Builds the ring of the disks.
+
+        :param node: the node whose vnodes the disks have; ``None`` if vnodes do not belong to disks.
         :param drained: the path of a disk on which nothing belongs, unless it is the only one.
         """
         super().__init__()
@@ -381,8 +383,8 @@ class Paths(dict[ShardKey, str]):
         self._rings_among: dict[tuple[str, ...], DiskRing | None] = {}
         self._ring: DiskRing | None = None
         if len(disks) > 1:
-            # A disk that was full when it was first used has weight 0 and still must be found. Among vnodes of disks it
-            # has none, unless there is no other.
+            # A disk that was full at its first use has weight 0, but still gets a position. If vnodes belong to disks,
+            # it gets one only if no disk has any weight.
             homes = [disk for disk in disks if disk.path != drained]
             least = 1 if node is None or not any(disk.weight_bytes for disk in homes) else 0
             self._ring = DiskRing(((disk.path, max(disk.weight_bytes, least)) for disk in homes), node)
@@ -423,9 +425,9 @@ class Paths(dict[ShardKey, str]):
         return (home, *(disk for disk in self.disks if disk is not home))
 
     def drop_doubles(self) -> None:
-        """Of a shard that lies on several disks only the file that changed last is left; the right place wins a tie.
+        """Keeps only the newest file of each shard that is on several disks. In a tie, the right disk wins.
 
-        Doubles come from a crash in the middle of a move, and from a disk that returns after the sheep ran without it.
+        Duplicates come from a crash during a move, and from a disk that returns after the sheep ran without it.
         """
         seen: set[ShardKey] = set()
         doubles: set[ShardKey] = set()
@@ -434,14 +436,14 @@ class Paths(dict[ShardKey, str]):
                 (doubles if key in seen else seen).add(key)
         for key in sorted(doubles):
             places = [path for path in (self.on(disk, key) for disk in self.disks_for(key)) if os.path.exists(path)]
-            newest = max(places, key=lambda path: os.stat(path).st_mtime_ns)  # the first one of equals
+            newest = max(places, key=lambda path: os.stat(path).st_mtime_ns)  # the first one in a tie
             for path in places:
                 if path != newest:
                     logger.warning("removing %s, which %s replaced", path, newest)
                     os.unlink(path)
 
     def on(self, disk: Disk, key: ShardKey) -> str:
-        """Path of the live file, were it on this disk."""
+        """The path that the live file has, or would have, on this disk."""
         directory = self._layout.directory(key[0])
         return f"{disk.path}/{directory}/{file_name(key)}" if directory else f"{disk.path}/{file_name(key)}"
 
@@ -452,5 +454,5 @@ def without_slashes(path: str) -> str:
 
 
 def inside(one: str, other: str) -> bool:
-    """One of the two directories lies in the other."""
+    """Whether one of the two directories contains the other."""
     return (one + "/").startswith(other + "/") or (other + "/").startswith(one + "/")

@@ -1,4 +1,4 @@
-"""Temporary files of the file-per-object store: a whole shard is written there and then takes its name."""
+"""Temporary files of the file-per-object store. A whole shard is written to one, which is then renamed."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ _WRITE = os.O_WRONLY
 
 
 def new_file(disk: Disk, path: str) -> int:
-    """Descriptor of a new file on the disk."""
+    """Creates a file on the disk, and returns its descriptor."""
     try:
         return os.open(path, _CREATE, FILE_MODE)
-    except FileNotFoundError:  # somebody removed the sub-directory; the disk itself was found good
+    except FileNotFoundError:  # the subdirectory was removed; the disk itself has passed its check
         disk.make_directories()
         return os.open(path, _CREATE, FILE_MODE)
 
 
 class IncomingFile(Incoming):
-    """As every other file it is open for moments only, and made once: if it vanishes, nobody goes on with a part."""
+    """A temporary file that is opened for each call but created only once, so that its removal fails the transfer."""
 
     def __init__(
         self,
@@ -41,9 +41,10 @@ class IncomingFile(Incoming):
         open_shard: Callable[[ShardKey], int],
         become: Callable[[bool], None],
     ) -> None:
-        """
-        :param open_shard: a descriptor of another live shard, to read from.
-        :param become: gives the file its name; told whether that is to survive power loss.
+        """Creates no file yet.
+
+        :param open_shard: opens another live shard for reading, and returns the descriptor.
+        :param become: gives the file its final name. Its argument says whether that must be durable.
         """
         self._disk = disk
         self._temporary = temporary
@@ -74,7 +75,7 @@ class IncomingFile(Incoming):
             with io.opened(self._temporary, _WRITE) as target:
                 io.copy_contents(fd, target)
         except io.SourceFailed:
-            return False  # who reads it in the ordinary way hears what the matter is
+            return False  # the caller's ordinary read will report the error
         except OSError as error:
             raise self._trouble(error) from error
         finally:
@@ -97,7 +98,7 @@ class IncomingFile(Incoming):
                 else:
                     os.ftruncate(fd, self._size_bytes)
             except OSError:
-                self.discard()  # nobody goes on with a file of another size
+                self.discard()  # a file of the wrong size must not be used
                 raise
             finally:
                 os.close(fd)

@@ -53,7 +53,7 @@ def opened(path: str, flags: int) -> Iterator[int]:
 
 
 def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
-    """Whether the file system did it; False means that it cannot. Other trouble raises OSError."""
+    """Calls ``fallocate``. Returns False if the file system does not support it; other errors raise OSError."""
     while _libc.fallocate(fd, mode, offset, length) != 0:
         code = ctypes.get_errno()
         if code == errno.EINTR:
@@ -65,7 +65,7 @@ def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
 
 
 def start_writeback(fd: int) -> None:
-    """The kernel begins to write the file's changed pages. The flush that must follow reports any error."""
+    """Starts the writeback of the file's dirty pages. The flush that must follow reports any error."""
     _libc.sync_file_range(fd, 0, 0, _RANGE_WRITE)
 
 
@@ -84,29 +84,29 @@ def write_out(ranges: Mapping[str, Sequence[tuple[int, int]]]) -> None:
 
 
 def reserve(fd: int, size: int) -> None:
-    """The file has ``size`` bytes and, where the file system can, their space."""
+    """Extends the file to ``size`` bytes, and allocates their space if the file system can."""
     if size and not _fallocate(fd, 0, 0, size):
         os.ftruncate(fd, size)
 
 
 def reserve_range(fd: int, offset: int, length: int) -> None:
-    """A write to this range will not run out of space half-way. No effect where the file system cannot reserve."""
+    """Allocates the range, so that a write to it cannot run out of space halfway. Does nothing if unsupported."""
     _fallocate(fd, _KEEP_SIZE, offset, length)
 
 
 def punch_hole(fd: int, offset: int, length: int) -> bool:
-    """The range reads as zeros and takes no space; False if the file system cannot."""
+    """Zeroes the range and frees its space. Returns False if the file system cannot."""
     return _fallocate(fd, _KEEP_SIZE | _PUNCH_HOLE, offset, length)
 
 
 def write_all(fd: int, data: memoryview, offset: int) -> None:
-    """All of ``data`` is in the file, written in pieces.
+    """Writes all of ``data``, in pieces.
 
-    Linux makes the units of its cache (folios) as large as the write, and ext4 goes through all blocks of a unit for
-    each later write to it: 4 KiB cost three times as much in a file that was written in one piece.
+    Linux makes the units of its page cache (folios) as large as the write, and ext4 visits all blocks of a folio for
+    each later write to it. A 4 KiB write thus costs three times as much in a file that was written in one piece.
     """
     if IN_C and len(data) > FOLIO_BYTES_MAX:
-        written = native.write_pieces(fd, data, offset, FOLIO_BYTES_MAX)  # what it leaves is tried below, and tells why
+        written = native.write_pieces(fd, data, offset, FOLIO_BYTES_MAX)  # the loop below retries the rest
         data, offset = data[written:], offset + written
     while data:
         written = os.pwrite(fd, data[:FOLIO_BYTES_MAX], offset)
@@ -128,7 +128,7 @@ def read_all(fd: int, buffer: memoryview, offset: int) -> int:
 
 
 def write_file(path: str, data: memoryview, offset: int, *, durable: bool = False) -> None:
-    """The bytes of an existing file are replaced; with ``durable`` they survive power loss, by a single flush."""
+    """Overwrites bytes of an existing file. With ``durable``, a single flush makes them durable."""
     whole = len(data) <= FOLIO_BYTES_MAX
     fd = os.open(path, os.O_WRONLY | (os.O_DSYNC if durable and whole else 0))
     try:
@@ -166,7 +166,7 @@ def trim_zero_blocks(data: memoryview, offset: int) -> tuple[int, int]:
 
 
 def nonzero_runs(data: memoryview, offset: int) -> Iterator[tuple[int, int]]:
-    """Index ranges of ``data`` that hold something, cut at file blocks; what is left out is zeros."""
+    """The index ranges of ``data`` that are not zero, cut at the file's block boundaries."""
     total = len(data)
     run_start = -1
     position = 0
@@ -187,10 +187,10 @@ def nonzero_runs(data: memoryview, offset: int) -> Iterator[tuple[int, int]]:
 
 
 def fill_new(fd: int, data: memoryview, offset: int, size: int, *, sparse: bool) -> None:
-    """The empty file becomes ``size`` bytes: ``data`` at ``offset``, zeros elsewhere.
+    """Fills an empty file to ``size`` bytes: ``data`` at ``offset``, zeros elsewhere.
 
-    Zero blocks are not written. Sparse files take space for what was written only, others are reserved first, so
-    that a lack of space shows before anything else happens. On ext4 that also saves a quarter of what filling costs.
+    Zero blocks are not written. Sparse files take space for what was written only, others are reserved first, so that a
+    lack of space shows before anything else happens. On ext4 that also saves a quarter of what filling costs.
     """
     if sparse:
         os.ftruncate(fd, size)
@@ -203,10 +203,12 @@ def fill_new(fd: int, data: memoryview, offset: int, size: int, *, sparse: bool)
 
 
 def write_sparse(path: str, data: memoryview, offset: int, *, durable: bool, punch: bool) -> bool:
-    """Blocks of zeros become holes; the space of all others is reserved before any is written: all of it or nothing.
+    """Writes the data, and turns blocks of zeros into holes.
 
-    :param punch: the file system can make holes, as far as is known.
-    :return: whether it still seems so.
+    It reserves the space of all other blocks first, so that a full disk leaves the file unchanged.
+
+    :param punch: whether the file system is believed to support holes.
+    :return: whether that is still believed.
     """
     fd = os.open(path, os.O_WRONLY)
     try:
@@ -229,7 +231,7 @@ def write_sparse(path: str, data: memoryview, offset: int, *, durable: bool, pun
 
 
 def discard_range(path: str, offset: int, length: int) -> None:
-    """The range of the file reads as zeros, and takes no space if the file system can make holes."""
+    """Zeroes the range of the file, and frees its space if the file system supports holes."""
     with opened(path, os.O_WRONLY) as fd:
         if not punch_hole(fd, offset, length):
             zeros = memoryview(bytes(min(length, CHUNK_BYTES)))
@@ -238,9 +240,9 @@ def discard_range(path: str, offset: int, length: int) -> None:
 
 
 def is_blank(path: str) -> bool:
-    """Whether there is nothing but zeros in the file. Holes are not read, nor anything behind the first other byte."""
+    """Whether the file contains only zeros. It skips holes, and stops at the first data that is not zero."""
     with opened(path, os.O_RDONLY) as fd:
-        position, length = 0, BLOCK_BYTES  # most files say no with their first block
+        position, length = 0, BLOCK_BYTES  # in most files the first block already has data
         while True:
             try:
                 position = os.lseek(fd, position, os.SEEK_DATA)
@@ -256,7 +258,7 @@ def is_blank(path: str) -> bool:
 
 
 def extents(path: str) -> list[tuple[int, int]]:
-    """(offset, length) of what is not a hole in the file. All of it where the file system does not tell."""
+    """(offset, length) of the file's data extents. That is the whole file if the file system reports no holes."""
     with opened(path, os.O_RDONLY) as fd:
         return [(begin, end - begin) for begin, end in data_ranges(fd, 0, os.fstat(fd).st_size)]
 
@@ -296,7 +298,7 @@ def _reading() -> Iterator[None]:
 
 
 def clone(source: int, target: int) -> bool:
-    """``target`` shares all blocks of ``source`` until one of the two is written to; False where that cannot be."""
+    """Makes ``target`` a copy-on-write clone (reflink) of ``source``. Returns False if that is unsupported."""
     try:
         fcntl.ioctl(target, _FICLONE, source)
     except OSError as error:
@@ -307,10 +309,9 @@ def clone(source: int, target: int) -> bool:
 
 
 def copy_contents(source: int, target: int) -> None:
-    """The empty ``target`` equals ``source`` in bytes and in whether all its space is reserved.
+    """Copies ``source`` to the empty ``target``, and preallocates the target if the source is fully allocated.
 
-    Where the file system can, they share their blocks. Otherwise the kernel copies, without a way through our memory;
-    where it cannot do that either, we do.
+    It uses a reflink if the file system can, otherwise a copy inside the kernel, and otherwise a buffer.
 
     :raises SourceFailed: the source cannot be read. Any other OSError is the target's.
     """
@@ -334,14 +335,14 @@ def copy_contents(source: int, target: int) -> None:
 
 
 def _copy_inside(source: int, target: int, begin: int, end: int) -> int:
-    """The kernel has copied the range up to the offset that is returned."""
+    """Copies as much of the range as possible inside the kernel, and returns the offset that it reached."""
     while begin < end:
         try:
             count = linux.copy_range(source, target, begin, end - begin)
         except OSError as error:
             if error.errno in _FULL:
                 raise
-            break  # it cannot, or one of the files has trouble: which one is for others to find out
+            break  # unsupported, or an I/O error; the buffered copy finds out which file has it
         if count == 0:
             break
         begin += count
@@ -360,18 +361,18 @@ def _copy_through_memory(source: int, target: int, begin: int, end: int) -> None
 
 
 def unlink_if_there(path: str) -> None:
-    """The file is gone, whether this call or an earlier one has removed it."""
+    """Removes the file if it exists."""
     with suppress(FileNotFoundError):
         os.unlink(path)
 
 
 def file_id(status: os.stat_result) -> int:
-    """Tells the file from all others of its disk, whatever its name; the same after a restart."""
+    """Identifies the file on its disk, across renames and restarts."""
     return status.st_ino
 
 
 class _Bounce(threading.local):
-    """A page-aligned buffer per thread: what callers lend is rarely aligned as O_DIRECT wants it."""
+    """A page-aligned buffer for each thread, because callers' buffers rarely have the alignment for O_DIRECT."""
 
     buffer: mmap.mmap | None = None
 
@@ -385,14 +386,14 @@ _bounce = _Bounce()
 
 
 def direct_possible(offset: int, length: int) -> bool:
-    """Offset and length are multiples of 512 and there is something to move."""
+    """Whether offset and length are multiples of 512, and the length is not 0."""
     return length > 0 and offset % SECTOR_BYTES == 0 and length % SECTOR_BYTES == 0
 
 
 def direct_supported(path: str) -> bool:
-    """The file system opens files for direct I/O; ``path`` is free for a file that is gone afterwards.
+    """Whether the file system supports direct I/O. It creates and removes a probe file at ``path``.
 
-    Where nothing can be made there the answer is yes: the first request will tell what the matter is.
+    If no file can be created, it returns True, and the first request reports the cause.
     """
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT, 0o600))
@@ -400,12 +401,12 @@ def direct_supported(path: str) -> bool:
         return error.errno != errno.EINVAL
     finally:
         with suppress(OSError):
-            os.unlink(path)  # some make the file before they refuse it
+            os.unlink(path)  # some file systems create the file before they refuse O_DIRECT
     return True
 
 
 def write_direct(path: str, data: memoryview, offset: int, *, durable: bool) -> bool:
-    """Writes past the page cache; False, with nothing written, where the file system or its block size forbids it."""
+    """Writes with O_DIRECT. Returns False if the file system or its block size forbids it, or the write is short."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_DIRECT | (os.O_DSYNC if durable else 0))
         try:
@@ -422,7 +423,7 @@ def write_direct(path: str, data: memoryview, offset: int, *, durable: bool) -> 
 
 
 def read_direct(path: str, buffer: memoryview, offset: int) -> int | None:
-    """Reads past the page cache; returns the count, or None where the file system or its block size forbids it."""
+    """Reads with O_DIRECT. Returns the count, or None if the file system or its block size forbids it."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
         try:

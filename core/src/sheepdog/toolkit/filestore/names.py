@@ -1,4 +1,4 @@
-"""Which changes of names may not survive power loss, and which directories have to be flushed for that."""
+"""Tracks the directory changes that are not durable yet, and flushes the directories that they need."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Renamed: TypeAlias = str | ShardKey
 
 
 class Unflushed:
-    """Notes of one store. Thread-safe."""
+    """The unflushed directory changes of one store. Thread-safe."""
 
     def __init__(self, flush: Callable[[str], None]) -> None:
         """:param flush: makes the names in a directory durable."""
@@ -32,13 +32,13 @@ class Unflushed:
         return what in self._noted
 
     def note(self, what: Iterable[Renamed]) -> None:
-        """These changed."""
+        """Records that these have changed."""
         with self._lock:
             self._noted.update(dict.fromkeys(what, next(self._serial)))
 
     @contextmanager
     def changing(self, directory: str) -> Iterator[None]:
-        """Inside, others may use a new name there before it is noted, so each flush counts. One thread at a time."""
+        """Keeps the directory dirty during the block, as others may use a new name at once. One thread at a time."""
         self._changing = directory
         self.note((directory,))
         try:
@@ -48,11 +48,11 @@ class Unflushed:
             self._changing = None
 
     def flush(self, wanted: Mapping[Renamed, Iterable[str]]) -> None:
-        """What changed of these so far survives power loss; costs nothing if nothing did.
+        """Makes all changes of these entries so far durable. It costs nothing if there are none.
 
-        A note stays until the flush is over: another thread whose change that flush covers must wait for it too.
+        An entry stays until its flush has ended, because another thread whose change it covers must wait for that too.
 
-        :param wanted: with the directories whose flush makes it sure.
+        :param wanted: each entry, with the directories whose flush makes it durable.
         """
         changes = {what: self._noted[what] for what in wanted if what in self._noted}
         for directory in sorted({directory for what in changes for directory in wanted[what]}):

@@ -1,7 +1,8 @@
-"""Files that stay open between requests: opening and closing is a sixth of what a small request costs.
+"""Files that stay open between requests, because opening and closing is a sixth of the cost of a small request.
 
-Each transfer first looks whether the name still leads to the file (``native/open_files.c``), so nothing has to be told
-of a file that was replaced, or of a disk that was moved. Without the extension in C no handle has a ticket.
+Each transfer first checks that the path still leads to the open file (``native/open_files.c``), so a replaced file or a
+moved disk needs no invalidation. A *ticket* is an open file with the identity for that check. Without the C extension,
+no handle has a ticket.
 """
 
 from __future__ import annotations
@@ -18,19 +19,22 @@ except ImportError:  # there was no compiler, or the sources were copied from an
     native = None  # type: ignore[assignment]  # used only with a ticket, and there is none then
 
 IN_C: Final = native is not None
-SMALL_READ_BYTES_MAX: Final = 128 << 10  # the file of such a read stays open
-LOOK_BYTES: Final = 384  # has room for the path of the directory; in a longer one each name is looked at
+SMALL_READ_BYTES_MAX: Final = 128 << 10  # after a read of up to this size, the file stays open
+LOOK_BYTES: Final = 384  # has space for a directory's path; with a longer one, each file is checked separately
 
 Look: TypeAlias = bytearray
 
 
 def new_look() -> Look:
-    """For writes that were all asked for before now, on one thread: they share a look at their directory."""
+    """A cache with which writes share one check of their directory.
+
+    It is only for writes on one thread that were all requested before this call.
+    """
     return bytearray(LOOK_BYTES)
 
 
 class Ticket(bytearray):
-    """Stands for an open file. That is closed with the last reference, so never under a thread that uses it."""
+    """An open file. The last reference closes it, so it is never closed while a thread uses it."""
 
     fd: int
     """The file descriptor."""
@@ -61,7 +65,7 @@ CLOSED: Final = Handle(None)
 
 
 class OpenFiles:
-    """Some files of one store, by path. What leaves the table has a void handle. Thread-safe."""
+    """A table of one store's open files, by path. Removing a file revokes its handle. Thread-safe."""
 
     def __init__(self) -> None:
         self._open: dict[str, tuple[Ticket, Handle]] = {}
@@ -69,9 +73,9 @@ class OpenFiles:
         """The oldest first."""
 
     def keep(self, path: str, fd: int, *, transfers: bool = True) -> None:
-        """``fd`` belongs to this table now. Where that has a file of the name already, that one stays.
+        """Takes over ``fd``. If the table already has a file for the path, it keeps that one and closes ``fd``.
 
-        :param transfers: its handle has a ticket, where that can be.
+        :param transfers: give its handle a ticket, if possible.
         """
         if path in self._open:
             os.close(fd)
@@ -80,12 +84,12 @@ class OpenFiles:
         self._open.setdefault(path, (ticket, Handle(ticket or None)))
 
     def handle(self, path: str) -> Handle:
-        """The same one for as long as the file is in the table."""
+        """The file's handle, which stays the same for as long as the file is in the table."""
         found = self._open.get(path)
         return CLOSED if found is None else found[1]
 
     def drop(self, path: str) -> Ticket | None:
-        """The file is out of the table, and open only while the result is kept."""
+        """Removes the file from the table. It stays open only as long as the caller keeps the result."""
         found = self._open.pop(path, None)
         if found is None:
             return None
@@ -98,12 +102,12 @@ class OpenFiles:
             self.drop(next(iter(self._open)))
 
     def leave(self, directory: str = "") -> None:
-        """Nothing below the directory is open, with ``""`` nothing at all."""
+        """Drops all files below the directory; with ``""``, all files."""
         for path in list(self._open):
             if path.startswith(directory):
                 self.drop(path)
 
     def void_handles(self) -> None:
-        """The files stay open, and nothing more goes through them."""
+        """Revokes all handles, but keeps the files open."""
         for _, handle in list(self._open.values()):
             handle.ticket = None

@@ -1,18 +1,18 @@
-"""Files that lie ready for the next whole content of some object, and those with the contents that were replaced.
+"""Spare files, which replace the whole content of an object atomically, and keep the old content for a rollback.
 
-Replacing the whole content of a file so that the old one can be brought back would cost a second write of either; two
-files that exchange their names cost nothing. The new content is written into a *spare*, a file beside the objects that
-has its space already, so that making it durable takes no more than its own bytes. Then spare and object exchange their
-names in one step (``renameat2``), which the file system makes atomic also for a power loss. What was the object is
-*kept* under the spare's name until nobody may want it back. Then it *rests*: nothing is written to a file that may come
-up under an object's name after a power loss. When some rest, the directories are flushed once, and they are spares.
+Keeping the old content while overwriting a file would cost a second write, whereas exchanging two names is almost free.
+The new content is written to a *spare*, a preallocated file on the same disk, so that flushing it writes only its own
+bytes. Then the spare and the object exchange their names (``renameat2``), which is atomic even across a power loss. The
+old content is *kept* under the spare's name until no rollback can need it. After that the file is *resting*: it must
+not be written, because a power loss could still bring it back under the object's name. When several files are resting,
+one flush of their directories turns them into spares again.
 
-Names say nothing about contents, therefore, and after a crash nobody knows which exchanges have reached the disk. The
-number of a file (inode) tells: a journal has noted which one an object is to be, and wherever that lies it is exchanged
-to its place. A number may be given to another file once its own is gone; whoever claims it last has it.
+A name therefore says nothing about the content, and after a crash it is unknown which exchanges have reached the disk.
+The inode number decides: the journal records which file each object should be, and the replay exchanges that file into
+place from wherever it is. The number of a removed file may be reused, so the last claim to a number wins.
 
-Spares lie in ``.stale`` of each disk and have ``.tmp`` in their names: whatever is started on the directories later
-without knowing of them, the original included, removes them.
+Spares are in ``.stale`` of each disk, and have ``.tmp`` in their names. A daemon that does not know them, such as the
+original, therefore removes them at its start.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from sheepdog.toolkit.filestore.disk import SPARE, STALE, TEMPORARY, Disk
 logger = logging.getLogger(__name__)
 
 FILE_MODE = 0o660
-BYTES_MAX = 64 << 20  # of spares that wait for a use, and of all others, on one disk each
+BYTES_MAX = 64 << 20  # for each disk: the limit for free spares, and separately for all others
 RESTING_MAX = 8
-ROOM_BYTES = 1 << 30  # left to objects: with less free space no spare is made
+ROOM_BYTES = 1 << 30  # no spare is created on a disk with less free space
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
@@ -48,16 +48,16 @@ class _Spare:
     path: str
     disk: str
     size: int
-    directory: str = ""  # where the object is whose content it had
-    number: int = 0  # of the file, when it was last set free; 0: never
+    directory: str = ""  # the directory of the object whose content it had
+    number: int = 0  # its inode number when it last became free; 0 if it never did
 
 
 class Spares:
-    """Of all disks of one store. Thread-safe for different shards."""
+    """The spare files of all disks of one store. Thread-safe for different shards."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # of what follows; held for moments
-        self._free: list[_Spare] = []  # what was used last at the end
+        self._lock = threading.Lock()  # guards the following fields; held only briefly
+        self._free: list[_Spare] = []  # the most recently used one is last
         self._staged: dict[tuple[ShardKey, int], _Spare] = {}
         self._kept: dict[tuple[ShardKey, int], _Spare] = {}
         self._resting: list[_Spare] = []
@@ -68,20 +68,20 @@ class Spares:
     # ---- files
 
     def take_up(self, disk: Disk) -> None:
-        """What a former run left on the disk is there for whoever claims it."""
+        """Adopts the spares that an earlier process left on the disk. ``finish`` may still claim them."""
         with self._lock:
             for path in disk.spares():
                 with suppress(FileNotFoundError):
                     self._free.append(_Spare(path, disk.path, os.stat(path).st_size))
 
     def leave(self, disk: str) -> None:
-        """The disk is not used any more."""
+        """Forgets the spares of a disk that is no longer used."""
         with self._lock:
             self._forget(lambda spare: spare.disk != disk)
             self._possible.pop(disk, None)
 
     def forget(self) -> None:
-        """All files are gone."""
+        """Forgets all spares, because their files are being removed."""
         with self._lock:
             self._forget(lambda _: False)
 
@@ -93,7 +93,7 @@ class Spares:
                 del table[name]
 
     def upkeep(self) -> None:
-        """Without use, nothing lies around."""
+        """Removes the free and resting spares if none was used since the last call."""
         with self._lock:
             idle, self._used = not self._used, False
             resting = list(self._resting) if idle else []
@@ -103,7 +103,7 @@ class Spares:
                 self.close()
 
     def close(self) -> None:
-        """Only what may be put back is left."""
+        """Removes the free and resting spares. Files that a rollback may need stay."""
         with self._lock:
             gone = [*self._free, *self._resting]
             self._free, self._resting = [], []
@@ -120,10 +120,10 @@ class Spares:
         write: Callable[[str, memoryview], None],
         durable: bool,
     ) -> Staged | None:
-        """``data`` lies in a spare of the disk; ``None`` if the file at ``path`` must be written in place.
+        """Writes ``data`` to a spare of the disk. Returns ``None`` if the file at ``path`` must be written in place.
 
-        :param write: puts the data into the file of that path, durably if that is asked for.
-        :raises OSError: it could not be written, for another reason than a lack of space.
+        :param write: writes the data to the file at a path, durably if that is requested.
+        :raises OSError: the write failed for another reason than a lack of space.
         """
         self._used = True
         try:
@@ -150,7 +150,7 @@ class Spares:
                 _unlink([spare])
             if error.errno in _FULL:
                 return None
-            if error.errno == errno.ENOENT:  # somebody removed the spare
+            if error.errno == errno.ENOENT:  # the spare was removed
                 disk.check()
                 return None
             raise
@@ -167,7 +167,7 @@ class Spares:
         return None
 
     def _take_rested(self, disk: Disk, size: int, durable: bool, count_min: int) -> _Spare | None:
-        """One of those that rest, if there are so many on the disk."""
+        """Frees the disk's resting files if there are at least ``count_min``, and takes one."""
         with self._lock:
             resting = [spare for spare in self._resting if spare.disk == disk.path]
             if len(resting) < count_min:
@@ -194,7 +194,7 @@ class Spares:
             try:
                 fd = os.open(spare.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
                 break
-            except FileNotFoundError:  # somebody removed the directory; the disk itself is to be found good
+            except FileNotFoundError:  # the directory was removed; check the disk before recreating it
                 disk.check()
                 disk.make_directories()
         else:
@@ -207,7 +207,7 @@ class Spares:
         finally:
             os.close(fd)
         if durable:
-            io.sync_directory(os.path.dirname(spare.path))  # its number is to be found after a power loss
+            io.sync_directory(os.path.dirname(spare.path))  # the replay must find it after a power loss
         return spare
 
     def _free_name(self, disk: Disk) -> str:
@@ -232,7 +232,7 @@ class Spares:
         return possible
 
     def unstage(self, staged: Staged) -> None:
-        """The spare is there for the next one."""
+        """Frees the spare for the next use."""
         with self._lock:
             spare = self._staged.pop((staged.key, staged.new), None)
         self._set_free([spare] if spare is not None else [])
@@ -240,7 +240,7 @@ class Spares:
     # ---- exchanging
 
     def exchange(self, staged: Staged, path: str) -> None:
-        """The file at ``path`` is the spare, and the other way round.
+        """Exchanges the file at ``path`` with the staged spare.
 
         :raises OSError: it could not be done.
         """
@@ -256,9 +256,9 @@ class Spares:
             self._kept[staged.key, staged.old] = spare
 
     def put_back(self, key: ShardKey, old: int, path: str, settle: Callable[[], None]) -> bool:
-        """The file at ``path`` is the one that was kept; False when it is not kept any more.
+        """Rolls the file at ``path`` back to the kept content. Returns False if that is no longer kept.
 
-        :param settle: makes the names durable, if that is asked for: the other content is not needed from then on.
+        ``settle`` makes the names durable, if that is requested. The replaced content is not needed afterwards.
         """
         if io.file_id(os.stat(path)) == old:
             return True
@@ -274,7 +274,7 @@ class Spares:
         return True
 
     def release(self, versions: Iterable[tuple[ShardKey, int]] | None) -> None:
-        """These contents, or all, are not wanted any more."""
+        """Releases these kept contents, or all of them. Their files are then resting."""
         with self._lock:
             names = list(self._kept) if versions is None else versions
             self._resting += [spare for name in names if (spare := self._kept.pop(name, None)) is not None]
@@ -285,7 +285,7 @@ class Spares:
                 status = os.stat(spare.path)
             except OSError:
                 continue
-            if status.st_nlink > 1:  # a version that was set aside is the same file
+            if status.st_nlink > 1:  # a stale version is a hard link to this file
                 _unlink([spare])
                 continue
             spare.number = io.file_id(status)
@@ -302,7 +302,7 @@ class Spares:
     def finish(
         self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]], live: Callable[[ShardKey], str | None]
     ) -> list[ShardKey]:
-        """See the contract.
+        """Implements ``ObjectStore.finish_exchanges``.
 
         :param live: path of the live file, ``None`` if there is none.
         """
@@ -310,7 +310,7 @@ class Spares:
         claims: dict[tuple[int, int], ShardKey] = {}
         for staged in exchanges:
             if staged.key in paths:
-                # A number that is claimed twice was another file's before.
+                # If an inode number is claimed twice, it was reused, and the later claim wins.
                 claims[os.stat(paths[staged.key]).st_dev, staged.new] = staged.key
         with self._lock:
             spares = {spare.path: spare for spare in self._free}
@@ -346,7 +346,7 @@ def _exchange(one: str, other: str) -> None:
 
 
 def _flush_names(spares: Iterable[_Spare]) -> None:
-    """No name of an object is that of one of these files, also after a power loss."""
+    """Flushes the directories, so that a power loss cannot bring these files back under an object's name."""
     for directory in sorted({name for spare in spares for name in (os.path.dirname(spare.path), spare.directory)}):
         io.sync_directory(directory)
 

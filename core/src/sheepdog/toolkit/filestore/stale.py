@@ -1,6 +1,6 @@
-"""Versions of shards that a file store has set aside: how they get into the stale area, out of it, and are found there.
+"""The stale area of a file store: marks shards stale, revives them, and finds their stale versions.
 
-A version lies on the disk where the shard was live, so that setting it aside moves no data.
+A stale version stays on the disk where the shard was live, so marking it stale moves no data.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ T = TypeVar("T")
 
 
 def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[str]], None]) -> bool:
-    """The live shard is the version of ``epoch``, and the only one; False if there was none. Names must be locked.
+    """Makes the live shard the only stale version of ``epoch``. Returns False if there is no live shard.
 
-    :param renamed: is told the directories in which names have changed.
+    The caller must hold the store's lock for names.
+
+    :param renamed: is called with the directories in which names have changed.
     """
     home: Disk | None = None
     for disk in paths.disks_for(key):
@@ -46,7 +48,7 @@ def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[
             raise disk.trouble(error, f"retiring {file_name(key)}") from error
     if home is None:
         return False
-    # An older version of the same name on a disk that was looked at before the live one was found.
+    # Remove an older version of the same name from the disks that were searched before the live one was found.
     for disk in paths.disks:
         if disk is not home:
             io.unlink_if_there(_path(disk, key, epoch))
@@ -54,7 +56,7 @@ def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[
 
 
 def revive(paths: Paths, key: ShardKey, epoch: int) -> None:
-    """The version is live, too, unless another one is. Names must be locked.
+    """Makes the stale version live too, unless a live shard exists. The caller must hold the store's lock for names.
 
     :raises ObjectNotFound: there is no such version.
     """
@@ -73,7 +75,7 @@ def revive(paths: Paths, key: ShardKey, epoch: int) -> None:
 
 
 def use(paths: Paths, key: ShardKey, epoch: int, action: Callable[[str], T]) -> T:
-    """``action(path)`` of the version.
+    """Returns ``action(path)`` for the file of the stale version.
 
     :raises ObjectNotFound: there is no such version.
     """

@@ -1,15 +1,15 @@
 """An object store with one file per object, in the directories of the original (docs/reference/on-disk.md).
 
-A layout says in which directory of a disk an object's file lies; everything else is here: atomic creates, writes in
-place, the stale area, several disks with a ring of their own, digests remembered beside objects that are read-only.
+A layout maps each object to a directory of a disk. This module has everything else: atomic creation, writes in place,
+the stale area, several disks with their own ring, and cached digests of read-only objects.
 
-Two rules explain most of the code. *Each call goes by the name*, also where the file is open (``open_files``):
-a disk that was pulled, moved or unmounted shows at the next call. *The common case is open, one transfer, close*:
-everything rare (an object on another disk than the ring says, a missing file, a full disk) starts from an ``OSError``.
+Two rules explain most of the code. *Each call resolves the path*, even if the file is open (``open_files``), so the
+next call notices a disk that was pulled, moved or unmounted. *The common case is open, one transfer, close.* The
+handling of every rare case (an object on the wrong disk, a missing file, a full disk) starts from an ``OSError``.
 
-An object that lies on another disk than the ring says, because the set of disks changed, is moved when it is first
-used. Everything that makes, moves or removes a name holds one lock, so that a move started by a reader
-cannot bring back what a mutator has just replaced.
+An object that is on the wrong disk, because the set of disks has changed, is moved at its first use. One lock guards
+every creation, rename and removal of a name, so that a move which a reader has started cannot bring back a file that a
+mutator has just replaced.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class FileStore(DirectFiles):
     def _place(
         self, disk: Disk, path: str, fill: Callable[[int], None], *, durable: bool, finish: Callable[[str], None]
     ) -> None:
-        """A temporary file beside ``path`` was filled and given to ``finish``; after an error nothing of it is left."""
+        """Fills a temporary file beside ``path``, and passes it to ``finish``. An error removes the temporary file."""
         temporary = self._temporary(path)
         try:
             fd = new_file(disk, temporary)
@@ -178,7 +178,7 @@ class FileStore(DirectFiles):
             raise disk.trouble(error, f"creating {os.path.basename(path)}") from error
 
     def _named(self, path: str, durable: bool) -> None:
-        """A file has got its name."""
+        """Records a new name in its directory, and flushes that if ``durable``."""
         directory = os.path.dirname(path)
         self._renamed.note((directory,))  # also for the next flush, should this one fail
         if durable:
@@ -202,7 +202,7 @@ class FileStore(DirectFiles):
         return IncomingFile(disk, temporary, size_bytes, sparse=sparse, open_shard=open_shard, become=become)
 
     def _become(self, paths: Paths, key: ShardKey, temporary: str, path: str) -> None:
-        """The temporary file is the one live version."""
+        """Renames the temporary file to the live shard, and removes the shard's files from the other disks."""
         with self._names:
             if self._paths is not paths:
                 raise StoreBusy(f"{file_name(key)}: the disks have changed")
@@ -213,7 +213,7 @@ class FileStore(DirectFiles):
                     self._unlink(paths.on(disk, key))
 
     def _unlink(self, path: str) -> None:
-        """Until its directory is flushed, a power loss can bring the file back, also after its shard was removed."""
+        """Removes the file. Until its directory is flushed, a power loss can bring it back."""
         os.unlink(path)
         self._drop(path)
         self._renamed.note((os.path.dirname(path),))
@@ -222,7 +222,7 @@ class FileStore(DirectFiles):
         if durable or self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
             self._change(key, lambda path: self._write_slowly(path, key, memoryview(data), offset_bytes, durable))
         else:
-            # Not ``self.try_write``: that of a subclass may come here.
+            # Not ``self.try_write``, because a subclass's version may call this method.
             while not FileStore.try_write(self, key, data, offset_bytes=offset_bytes):
                 self._written.make_room()
 
@@ -375,12 +375,12 @@ class FileStore(DirectFiles):
         return self._anywhere(key, lambda path: cached_range(path, offset, length)) if self._lends_files else None
 
     def _drop(self, path: str) -> None:
-        """Another file has the name now, or none."""
+        """Closes the open files of a path that was replaced or removed."""
         self._written.drop(path)
         self._reading.drop(path)
 
     def _place_anew(self, paths: Paths) -> None:
-        """Files may be moved from now on, and what is written to the former place meanwhile would be lost."""
+        """Switches to new paths, and revokes all handles, because a write to a file being moved would be lost."""
         self._paths = paths
         self._written.void_handles()
         self._reading.leave()
@@ -402,7 +402,7 @@ class FileStore(DirectFiles):
             fd = os.open(path, _READ)
         except FileNotFoundError:
             if len(self._paths.disks) > 1:
-                return None  # it may lie on another disk, and moving it takes time
+                return None  # it may be on another disk, and moving it takes time
             self._paths.disk_of(key).check()
             raise self._missing(key) from None
         except OSError as error:
@@ -422,7 +422,7 @@ class FileStore(DirectFiles):
                 return None
             raise self._trouble(error, key) from error
         finally:
-            # Cached reads do not push files out of a full table: that would cost more than it saves.
+            # A cached read does not evict a file from a full table, because that would cost more than it saves.
             if len(self._reading.paths) < self._reading_max and is_data(key[0]) and len(buffer) <= SMALL_READ_BYTES_MAX:
                 self._reading.keep(path, fd)
             else:
@@ -527,7 +527,7 @@ class FileStore(DirectFiles):
                 places = [paths.on(disk, key) for disk in paths.disks]
                 path = next(filter(self._written.flush, places), "")
                 if not path:
-                    renamed.update((place, (place,)) for place in map(os.path.dirname, places))  # it stays gone
+                    renamed.update((place, (place,)) for place in map(os.path.dirname, places))  # flush the removal
                     continue
             if self._renamed:
                 directory = os.path.dirname(path)
@@ -611,7 +611,7 @@ class FileStore(DirectFiles):
     # ---- where a shard is
 
     def _anywhere(self, key: ShardKey, use: Callable[[str], T]) -> T:
-        """``use(path)`` of the live file, which is moved to where it belongs if it lay on another disk."""
+        """Returns ``use(path)`` for the live file, after moving that to the right disk if necessary."""
         paths = self._paths
         try:
             return use(paths[key])
@@ -622,8 +622,8 @@ class FileStore(DirectFiles):
         if len(paths.disks) == 1:
             self._check_all(paths)
             raise self._missing(key)
-        # The lock is held until the use is over: if the file could not be moved (its place is full), it is used where
-        # it lies, and nobody may move it away under a writer.
+        # Hold the lock until the use has ended. If the right disk is full, the file is used where it is, and no other
+        # thread may move it during a write.
         with self._names:
             path, disk = self._settle(key)
             try:
@@ -634,7 +634,7 @@ class FileStore(DirectFiles):
                 raise disk.trouble(error, file_name(key)) from error
 
     def _settle(self, key: ShardKey) -> tuple[str, Disk]:
-        """Path and disk of the live file after an attempt to bring it home."""
+        """Tries to move the live file to the right disk, and returns its path and disk."""
         paths = self._paths
         home, *others = paths.disks_for(key)
         target = paths[key]
@@ -667,7 +667,7 @@ class FileStore(DirectFiles):
                 io.copy_contents(fd, target_fd)
                 os.utime(target_fd, ns=(before.st_atime_ns, before.st_mtime_ns))
 
-            # Durable, since the only other copy goes right after.
+            # The copy is durable, because the source is removed right afterwards.
             with self._renamed.changing(os.path.dirname(target)):
                 self._place(home, target, fill, durable=True, finish=lambda temporary: os.rename(temporary, target))
             self._unlink(source)

@@ -1,10 +1,10 @@
-"""What was written and not flushed yet, and the rule of flushes that fail: nothing that was written before counts.
+"""Tracks the files with unflushed writes, and handles failed flushes, after which no earlier write can be trusted.
 
-Linux tells of a page that could not be written to the disk once, then takes it for clean: the next flush succeeds, and
-the bytes are gone as soon as the page is. Each descriptor that was open *before* the page was written is told, though;
-one that is opened later may hear of nothing, or of nothing any more. So a file stays open from its first change until
-it is flushed, and a disk on which a flush failed is *lost*: whatever is flushed there afterwards fails as well, until
-the disk is taken out of use. Its files may lack any of the changes since their last flush.
+Linux reports a failed writeback only once, and then marks the page clean. The next flush succeeds, and the data is lost
+when the page is evicted. Each descriptor that was open *before* the writeback gets the error, but one that is opened
+later may not. So a file stays open from its first change until it is flushed. A disk on which a flush has failed is
+*lost*: every later flush on it fails too, until the disk is removed. Its files may lack any change since their last
+flush.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.disk import BUSY, Disk
 from sheepdog.toolkit.filestore.open_files import Handle, OpenFiles
 
-FILES_MAX = 16384  # that are open at a time, and at most a quarter of what the process may open
+FILES_MAX = 16384  # the most open files; also limited to a quarter of the process's descriptors
 _LOCKS = 64
 
 
@@ -28,21 +28,21 @@ class Written(OpenFiles):
     """Files of one store that were changed since they were flushed. Thread-safe."""
 
     def __init__(self, disks: Callable[[], Iterable[Disk]]) -> None:
-        """:param disks: those in use."""
+        """:param disks: returns the disks in use."""
         super().__init__()
         self._disks = disks
-        self._older: dict[str, Handle] = {}  # those that were there at the last upkeep
+        self._older: dict[str, Handle] = {}  # the files that were in the table at the last upkeep
         self._locks = tuple(threading.Lock() for _ in range(_LOCKS))
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.files_max = FILES_MAX if soft == resource.RLIM_INFINITY else min(FILES_MAX, soft // 4)
 
     @property
     def crowded(self) -> bool:
-        """Something is to be flushed before another file is changed."""
+        """Whether the table is full, so that a file must be flushed before another one is changed."""
         return len(self._open) >= self.files_max
 
     def watch(self, path: str) -> None:
-        """The file is about to be changed.
+        """Opens the file before a change, so that its flush reports writeback errors.
 
         :raises OSError: it cannot be opened.
         """
@@ -50,16 +50,16 @@ class Written(OpenFiles):
             self.keep(path, os.open(path, os.O_WRONLY))
 
     def make_room(self) -> None:
-        """One more file may be changed and stay open until it is flushed.
+        """Flushes files until the table has space for one more.
 
         :raises StoreError: as ``flush``.
         """
         while self.crowded:
-            with suppress(StopIteration, RuntimeError):  # somebody else changes the table
+            with suppress(StopIteration, RuntimeError):  # another thread is changing the table
                 self.flush(next(iter(self._open)))
 
     def upkeep(self) -> None:
-        """What was changed before the last call is flushed: who never asks for it is to hear of failures, too.
+        """Flushes the files changed before the last call, so that failures are noticed even if no client flushes.
 
         :raises StoreError: as ``flush``.
         """
@@ -71,17 +71,17 @@ class Written(OpenFiles):
                 self.flush(path)
 
     def flush(self, path: str) -> bool:
-        """What was written to the file so far survives power loss; False without such a file.
+        """Makes all earlier writes to the file durable. Returns False if there is no such file.
 
-        :raises StoreDeviceError: it may be gone, and so may other changes on the same disk.
-        :raises StoreBusy: it did not come to writing.
+        :raises StoreDeviceError: they may be lost, and so may other changes on the same disk.
+        :raises StoreBusy: the flush did not start.
         """
         disk = self._disk_of(path)
         if disk is None:
             return False
         what = f"flushing {os.path.basename(path)}"
         try:
-            # Who flushed the same file at the same time could miss that it failed.
+            # A thread that flushed the same file concurrently could miss the failure.
             with self._locks[hash(path) % _LOCKS]:
                 ticket = self.drop(path)
                 fd = os.open(path, os.O_RDONLY) if ticket is None else ticket.fd
@@ -94,13 +94,13 @@ class Written(OpenFiles):
                     if error.errno in BUSY:
                         self.keep(path, os.dup(fd), transfers=False)
                         raise
-                    with suppress(OSError):  # memory must not say that it is there
+                    with suppress(OSError):  # evict the pages, so that reads do not return lost data
                         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
                     raise disk.lose(error, what) from error
                 finally:
                     if ticket is None:
                         os.close(fd)
-                    del ticket  # an error that somebody keeps must not keep the disk busy
+                    del ticket  # a traceback that is kept must not hold the file open
                 disk.refuse_if_lost()
         except FileNotFoundError:
             return False
@@ -109,7 +109,7 @@ class Written(OpenFiles):
         return True
 
     def flush_directory(self, directory: str) -> None:
-        """Names that were made, changed or removed in the directory survive power loss. Errors as ``flush``."""
+        """Makes all earlier changes of names in the directory durable. Raises as ``flush`` does."""
         disk = self._disk_of(f"{directory}/")
         try:
             io.sync_directory(directory)

@@ -1,14 +1,15 @@
-"""Membership on top of any totally ordered log: what cluster drivers share.
+"""Membership on top of any totally ordered log, which cluster drivers share.
 
-A driver whose service can append records to one log that everybody reads in the same order (a file, a queue of znodes,
-keys by revision, a Raft log) needs nothing more. :class:`GroupState` is the state machine that every session runs over
-that log. Nothing is decided when a record is written; it is decided when it is read, and everybody reads the same:
+A driver needs only a service that appends records to one log, which all members read in the same order: a file, a queue
+of znodes, keys by revision, or a Raft log. :class:`GroupState` is the state machine that every session runs over that
+log. A record's effect is decided when it is read, not when it is written, so all members reach the same result:
 
-* A record of a session that is no member (it left, was declared dead, or its join was refused) means nothing. So any
-  number of members may report the same death, and what a slow process appends after its own ``Left`` is not delivered.
-* A join under an identity that is a member already means nothing; the joiner sees that and decides what to do.
-* Broadcasts and updates of a session are numbered; a number seen before means nothing. So an append whose outcome
-  is unknown can be repeated.
+* A record of a session that is not a member (it left, was declared dead, or its join was refused) is ignored. So any
+  number of members may report the same failure, and what a slow process appends after its own ``Left`` is not
+  delivered.
+* A join under the identity of a current member is ignored. The joining node sees that, and decides what to do.
+* The broadcasts and updates of a session are numbered, and a repeated number is ignored. So an append whose outcome is
+  unknown can be retried.
 
 Records are CBOR arrays ``[version, kind, session, ...]``.
 """
@@ -61,9 +62,9 @@ class GroupState:
     def __init__(self) -> None:
         self.members: dict[bytes, GroupMember] = {}
         self.snapshot_at = 0
-        """The highest position that a snapshot record among those applied states."""
+        """The highest position in the snapshot records that were applied."""
         self.session = b""
-        """Whose record was applied last."""
+        """The session whose record was applied last."""
 
     def copy(self) -> GroupState:
         """Returns an independent copy."""

@@ -1,11 +1,11 @@
-"""The half of a cluster session that does not depend on the service.
+"""The part of a cluster session that does not depend on the coordination service.
 
-A bounded queue of events, one broadcast at a time, the clock that says whether we are alive; and the way out of
-a library's threads.
+It has a bounded queue of events, sends one broadcast at a time, tracks the deadline up to which the session is
+certainly valid, and passes calls from a library's threads to the event loop.
 
-A driver derives from :class:`GroupSession`, appends records to its log in ``append`` and hands what it reads from the
-log to ``take``, in order. One whose log is kept by a service derives from :class:`ServiceDriver` and
-:class:`ServiceSession`, which bring joining and leaving, and the clock that is moved on by answers of the service.
+A driver derives from :class:`GroupSession`, appends records to its log in ``append``, and passes the records that it
+reads to ``take``, in order. A driver whose log is kept by an external service derives from :class:`ServiceDriver` and
+:class:`ServiceSession`. Those implement joining and leaving, and extend the deadline with each answer of the service.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from sheepdog.toolkit.group.log import GroupMember, GroupState
 
 logger = logging.getLogger(__name__)
 
-EVENTS_MAX = 256  # read ahead of the caller
-MARGIN = 0.8  # of the session time: after that part without an answer we distrust ourselves
-GIVE_UP = 2.0  # session times without an answer: then the session is lost, whatever the service thinks
-GOODBYE_S = 2.0  # for telling the others that we leave; they find out by themselves too
+EVENTS_MAX = 256  # the most events that wait for the consumer
+MARGIN = 0.8  # after this fraction of the session timeout without an answer, ``alive`` returns False
+GIVE_UP = 2.0  # after this many session timeouts without an answer, the session ends, whatever the service says
+GOODBYE_S = 2.0  # the time limit for announcing a leave; the other members also detect it by themselves
 
 
 def check_size(payload: bytes, kind: str) -> None:
@@ -80,7 +80,7 @@ class Mailbox:
         try:
             self._writer.send(b"\0")
         except OSError:
-            pass  # full: the loop is awake already; closed: nobody cares any more
+            pass  # if it is full, the loop is already awake; if it is closed, the session has ended
 
     async def run(self) -> None:
         """Runs the posted calls until ``close``. It is shielded from cancellation, since leaving needs responses.
@@ -117,7 +117,7 @@ class GroupSession(ClusterSession):
         self.state = GroupState()
         self.lost: str | None = None
         self.deadline_s = 0.0
-        """Until then, on the monotonic clock, nobody can have reported us dead. The driver moves it on."""
+        """Until this monotonic time, no member can have declared this node dead. The driver extends it."""
         self._joined = False
         self._refused = False
         self._events: deque[Event] = deque()
@@ -181,7 +181,7 @@ class GroupSession(ClusterSession):
                 await self.append(GroupState.leave_record(holder.session))
 
     async def _verdict(self) -> None:
-        """Our join was read from the log, and it counted or it did not."""
+        """Waits until this node's join record has been read from the log, and was accepted or ignored."""
         while not (self._joined or self._refused):
             self.check_lost()
             await self._changed.wait()
@@ -266,7 +266,7 @@ class ServiceSession(GroupSession):
     """
 
     disconnect_limit_s = 2.0
-    """For the threads of the library. They need milliseconds, but what they wait for may hang."""
+    """The time limit for ``disconnect``. The library's threads need milliseconds, but may wait on a hung service."""
 
     def __init__(self, me: Node, service: str, session_s: float, ended: set[bytes]) -> None:
         super().__init__(me)
@@ -304,7 +304,7 @@ class ServiceSession(GroupSession):
         if self._closed:
             return
         self._closed = True
-        self.deadline_s = 0.0  # the others may see our leave before we do
+        self.deadline_s = 0.0  # the others may see this node's leave first
         with anyio.move_on_after(GOODBYE_S, shield=True):
             if self.lost is None and self.joined:
                 with contextlib.suppress(ClusterError, ConfigError):
@@ -353,7 +353,7 @@ class ServiceDriver(ClusterDriver):
                 self.detection_s = session.detection_s
                 yield session
             except Exception as error:
-                failure = error  # leaves the task group as itself, not wrapped into a group
+                failure = error  # raise it outside the task group, so that it is not wrapped in a group
             finally:
                 try:
                     await session.aclose()

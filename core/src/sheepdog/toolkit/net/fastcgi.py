@@ -41,13 +41,13 @@ class FastCgi:
 
     @property
     def complete(self) -> bool:
-        """Whether the last record of the request has come."""
+        """Whether the last record of the request has arrived."""
         return not self._expected
 
     def received(self, data: bytes) -> bytes:
-        """The next bytes of the HTTP request.
+        """Translates received records into the next bytes of the HTTP request.
 
-        :raises ProtocolError: the records are no such request, or its parameters are too long.
+        :raises ProtocolError: the records are not a valid request, or its parameters are too long.
         """
         self._buffer += data
         translated, at = [], 0

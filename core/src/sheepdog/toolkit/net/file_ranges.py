@@ -1,8 +1,8 @@
-"""Bytes that go from the page cache to a socket without passing through the process. For core alone.
+"""Sends bytes from the page cache to a socket without copying them through the process. Only core uses it.
 
-The kernel reads them when it gets round to it, up to the moment when the receiving program takes them. A write to the
-file until then shows in what arrives, and what cannot be read arrives as zeros. So this is for a receiver that is told
-checksums, and asks again in the ordinary way where they do not fit.
+The kernel may read the bytes at any time until the receiving program has taken them. A write to the file before then
+changes what arrives, and unreadable bytes arrive as zeros. So the receiver must get checksums, and must repeat the read
+in the ordinary way if they do not match.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import suppress
 
 
 class FileRange:
-    """What is left to be sent of a range. Its file is open as long as there is a reference to this."""
+    """The unsent part of a file range. The file stays open as long as this object is referenced."""
 
     __slots__ = ("_end", "_fd", "_offset", "_readable")
 
@@ -29,7 +29,7 @@ class FileRange:
         os.close(self._fd)
 
     def send(self, socket_fd: int) -> None:
-        """The socket has taken what it has room for. Why not more is found out by writing to it as usual."""
+        """Sends as much as the socket accepts. Errors are left for the next ordinary write to report."""
         if self._readable:
             try:
                 self._offset += os.sendfile(socket_fd, self._fd, self._offset, len(self))
@@ -39,18 +39,18 @@ class FileRange:
                 self._readable = False
 
     def take(self, length: int) -> bytes:
-        """The next bytes, so many unless fewer are left."""
+        """Consumes and returns the next ``length`` bytes, or fewer at the end."""
         length, data = min(length, len(self)), b""
         if self._readable and length:
             with suppress(OSError):
                 data = os.pread(self._fd, length, self._offset)
-            self._readable = len(data) == length  # a disk that fails is slow about it, and is not asked again
+            self._readable = len(data) == length  # a failing disk is slow, so do not read from it again
         self._offset += length
         return data.ljust(length, b"\0")
 
 
 def cached_range(path: str, offset: int, length: int) -> FileRange | None:
-    """The range is in the page cache, so that sending it waits for no disk; ``None`` if it cannot be brought there.
+    """Loads the range into the page cache, so that sending it waits for no disk. Returns ``None`` if that fails.
 
     :raises OSError: the file cannot be opened.
     """

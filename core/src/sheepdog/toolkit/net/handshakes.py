@@ -32,14 +32,14 @@ class Handshakes:
         return len(self._timers)
 
     def begin(self, channel: Channel) -> None:
-        """The connection is aborted unless ``end`` is called in time. Calling it again changes nothing."""
+        """Starts the timer that aborts the connection unless ``end`` is called. Repeating it changes nothing."""
         if channel not in self._timers:
             if len(self._timers) >= self._count_max:
                 self.make_room()
             self._timers[channel] = call_later(self._timeout_s, partial(self._abort, channel, "timed out"))
 
     def end(self, channel: Channel) -> None:
-        """The connection has authenticated, or has ended."""
+        """Stops the timer of a connection that has authenticated or ended."""
         cancel = self._timers.pop(channel, None)
         if cancel is not None:
             cancel()

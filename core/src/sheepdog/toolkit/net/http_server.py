@@ -216,13 +216,13 @@ class _Protocol(HttpToolsProtocol):
 
     @property
     def busy(self) -> bool:
-        """The application is working on a request."""
+        """Whether the application is working on a request."""
         cycle: Any = self.cycle  # Any: it is None before the first request, which its type denies
         return cycle is not None and not cycle.response_complete
 
     @property
     def idle(self) -> bool:
-        """A request has been answered, and the next one has not begun."""
+        """Whether a request has been answered, and the next one has not begun."""
         cycle: Any = self.cycle  # Any: as in ``busy``
         return cycle is not None and cycle.response_complete and not self.receiving
 
@@ -294,12 +294,12 @@ class _Connection(asyncio.Transport):
         self._closing = False
         self._congested = False
         self._linger_bytes = 0
-        self._undecided = limits.fastcgi  # the first byte tells FastCGI from HTTP
+        self._undecided = limits.fastcgi  # the first byte distinguishes FastCGI from HTTP
         self._fastcgi: fastcgi.FastCgi | None = None
         self._since = now()
 
     def begin(self, channel: Channel, protocol: _Protocol) -> None:
-        """HTTP begins, on the encrypted channel if there is one."""
+        """Starts HTTP, on the encrypted channel if there is one."""
         self._secure = channel is not self._channel
         self._channel = channel
         self._protocol = protocol
@@ -307,7 +307,7 @@ class _Connection(asyncio.Transport):
 
     @property
     def busy(self) -> bool:
-        """The application is working on a request of this connection."""
+        """Whether the application is working on a request of this connection."""
         return self._protocol is not None and self._protocol.busy
 
     def overdue(self, now: float) -> bool:
@@ -321,11 +321,11 @@ class _Connection(asyncio.Transport):
         return waited_s > (self.limits.idle_s if idle else self.limits.head_s)
 
     def progress(self) -> None:
-        """The time for the next step starts now."""
+        """Restarts the time limit for the next step."""
         self._since = self._now()
 
     def linger(self) -> None:
-        """``close`` discards input for a moment first: a socket that is closed with unread input loses the answer."""
+        """Makes ``close`` discard input briefly first, because closing a socket with unread input loses the answer."""
         self._linger_bytes = LINGER_BYTES
 
     # ---- the receiver

@@ -12,7 +12,7 @@ FD_DIRECTORY = "/proc/self/fd/"
 
 @contextmanager
 def within_reach(path: str) -> Iterator[str]:
-    """A name for the socket at ``path`` that fits into a socket address, which holds 107 bytes; valid in the block."""
+    """Yields a name for the socket at ``path`` that fits the 107 bytes of a socket address, valid in the block."""
     if len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX:
         yield path
         return

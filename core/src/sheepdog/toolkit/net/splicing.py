@@ -1,11 +1,12 @@
-"""Large bodies that go to a socket without a copy. For core alone.
+"""Sends large bodies to a socket without a copy. Only core uses it.
 
-``write`` copies into pages that the kernel has to get and, in most distributions, to clear first. ``vmsplice`` and
-``splice`` hand it our own pages instead. It reads them until the receiving program has the bytes, also after we have
-closed the connection, and tells nobody when that is: memory that was used again would change what is on its way.
+``write`` copies into pages that the kernel has to allocate and, in most distributions, to clear first. ``vmsplice`` and
+``splice`` pass it the process's own pages instead. The kernel may read them until the receiving program has the bytes,
+even after the connection is closed, and does not report when that is. Reusing the memory would change the data in
+flight.
 
-Only an answer proves that a request has arrived. Where none comes, the kernel keeps the pages, and the body gets others
-with the same bytes at the same address. Of an answer nobody hears, so its pages are spent (``huge_pages``).
+Only an answer proves that a request has arrived. If none comes, the kernel keeps the pages, and the body gets new ones
+with the same bytes at the same address. An answer is never acknowledged, so its pages are spent (``huge_pages``).
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from sheepdog.toolkit.net.file_ranges import FileRange
 
 logger = logging.getLogger(__name__)
 
-SPLICED_BYTES_MIN: Final = 1 << 20  # smaller bodies are copied from the processor's cache, which costs no more
-PIPE_BYTES: Final = 1 << 20  # the most that everybody may ask for
-WAITING_BYTES: Final = 64 << 10  # are written to a full socket, so that the event loop tells when it has room
+SPLICED_BYTES_MIN: Final = 1 << 20  # smaller bodies are copied from the CPU cache, which costs no more
+PIPE_BYTES: Final = 1 << 20  # the default limit for an unprivileged process
+WAITING_BYTES: Final = 64 << 10  # are written to a full socket, so that the event loop reports when it is writable
 _MOVE_THERE: Final = 3  # MREMAP_MAYMOVE | MREMAP_FIXED
 _OURS: Final = huge_pages.KINDS | {bytearray}
 
@@ -58,29 +59,29 @@ class Spliced:
         self.pages = pages
         self._spent = False
         self.sent = 0
-        """The kernel may look at so many bytes of them."""
+        """The number of bytes that the kernel may still refer to."""
 
     def __len__(self) -> int:
-        """What is left to be sent."""
+        """The number of bytes that are left to send."""
         return len(self.pages) - self.sent
 
     def take(self, length: int) -> memoryview:
-        """The next bytes, so many unless fewer are left."""
+        """Consumes and returns the next ``length`` bytes, or fewer at the end."""
         taken = self.pages[self.sent : self.sent + length]
         self.sent += len(taken)
         return taken
 
     def arrived(self) -> None:
-        """The receiving program has said that it has all of the body."""
+        """Releases the pages, because the receiver has confirmed the whole body."""
         self.sent = 0
 
     def spend(self) -> None:
-        """Instead of either, at once: the body is of ``huge_pages``, and never changes again."""
+        """Marks a body from ``huge_pages`` as spent. It must never change again, and needs no ``arrived``."""
         huge_pages.spend(self.pages)
         self._spent = True
 
     def abandon(self) -> None:
-        """The connection has ended. What may still be on its way stays as it is, whatever happens to the body."""
+        """Remaps the body when the connection has ended, so that its reuse cannot change data in flight."""
         length, self.sent = self.sent + -self.sent % mmap.PAGESIZE, 0
         if not length or self._spent:
             return
@@ -88,7 +89,7 @@ class Spliced:
         copy = _libc.mmap(None, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1, 0)
         if copy != -1:
             ctypes.memmove(copy, address, length)
-            if _libc.mremap(copy, length, length, _MOVE_THERE, address) != -1:  # one step: a worker may be reading
+            if _libc.mremap(copy, length, length, _MOVE_THERE, address) != -1:  # atomic, as a worker may be reading
                 return
             _libc.munmap(copy, length)
         logger.warning(
@@ -100,15 +101,15 @@ class Spliced:
 
 
 class Pipe:
-    """The way of pages to all sockets of one event loop; empty between calls."""
+    """The pipe through which pages reach all sockets of one event loop. It is empty between calls."""
 
     def __init__(self) -> None:
-        self._fds: list[int] = []  # its outlet, its inlet, and where leftovers go
+        self._fds: list[int] = []  # its read end, its write end, and /dev/null for leftovers
         self.refused = False
-        """This system does not do it."""
+        """Whether the system has refused splicing."""
 
     def send(self, socket_fd: int, pages: memoryview) -> int:
-        """So many bytes the socket has taken. Why not more is found out by writing to it as usual."""
+        """Returns how many bytes the socket has accepted. Errors are left for the next ordinary write to report."""
         sent = 0
         try:
             outlet, inlet, nowhere = self._fds or self._open()
@@ -124,7 +125,7 @@ class Pipe:
             while held:
                 held -= os.splice(outlet, nowhere, held)
         except OSError as error:
-            self.close()  # with what is in it
+            self.close()  # this discards its content
             if isinstance(error, PermissionError) and not self.refused:
                 self.refused = True
                 logger.info("large writes are copied to sockets: %s", error)
@@ -137,13 +138,13 @@ class Pipe:
         return self._fds
 
     def close(self) -> None:
-        """Nothing is open, until something is sent again."""
+        """Closes the pipe. The next ``send`` opens a new one."""
         while self._fds:
             os.close(self._fds.pop())
 
 
 def cut(body: Buffer) -> tuple[memoryview, Spliced, memoryview] | None:
-    """The whole pages of a large body, and what is around them; ``None`` where it is not plain memory of our own."""
+    """Splits a large body into head, whole pages and tail; ``None`` if it is small or not our own writable memory."""
     view = memoryview(body)
     if len(view) < SPLICED_BYTES_MIN or type(view.obj) not in _OURS or view.readonly:
         return None
@@ -153,7 +154,7 @@ def cut(body: Buffer) -> tuple[memoryview, Spliced, memoryview] | None:
 
 
 class Backlog(deque[list[Buffer] | Spliced | FileRange]):
-    """Of one connection: pages that wait until the event loop has nothing left to write, and what follows them."""
+    """One connection's pages that wait until the event loop's write buffer is empty, and the data behind them."""
 
     def __init__(self, transport: asyncio.Transport, pipe: Pipe) -> None:
         super().__init__()
@@ -162,7 +163,7 @@ class Backlog(deque[list[Buffer] | Spliced | FileRange]):
         self._limits = transport.get_write_buffer_limits()
 
     def advance(self, write: Callable[[list[Buffer]], None]) -> None:
-        """What can leave does. If anything is left, the protocol's ``resume_writing`` says when to call again."""
+        """Sends what it can. If anything is left, call it again from the protocol's ``resume_writing``."""
         transport = self._transport
         while self and not transport.is_closing():
             first = self[0]
@@ -187,7 +188,7 @@ class Backlog(deque[list[Buffer] | Spliced | FileRange]):
             transport.set_write_buffer_limits(low=self._limits[0], high=self._limits[1])
 
     def emptied(self) -> Iterable[list[Buffer]]:
-        """All that waits, to be written as usual."""
+        """Removes and yields all waiting data, for ordinary writes."""
         while self:
             first = self.popleft()
             yield first if isinstance(first, list) else [first.take(len(first))]

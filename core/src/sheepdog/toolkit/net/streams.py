@@ -1,9 +1,9 @@
-"""A transport out of any anyio byte stream.
+"""A transport on top of any anyio byte stream.
 
-For event loops without protocols (trio) and for third parties who have a stream and no wish to write callbacks: give
+For event loops without protocols (trio) and for plugins that have a stream and do not want to write callbacks: give
 ``StreamTransport`` one function that opens a stream and one that opens listeners. Each connection is one task with a
-pump for each direction; all of them live in a task group that the transport owns and that ends in ``aclose``. Costs
-some 20-40 µs for each message, where the protocol of ``toolkit.net.tcp`` costs 2-4.
+pump for each direction; all of them live in a task group that the transport owns and that ends in ``aclose``. It costs
+about 20-40 µs for each message, where the protocol of ``toolkit.net.tcp`` costs 2-4.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ KiB = 1024
 RECEIVE_BYTES = 256 * KiB
 HIGH_WATER_BYTES = 1024 * KiB
 LOW_WATER_BYTES = 256 * KiB
-JOIN_BYTES = 64 * KiB  # small buffers leave joined, up to this much
+JOIN_BYTES = 64 * KiB  # small buffers are joined up to this size before they are sent
 CLEANUP_S = 5.0
 KEEPALIVE = {socket.TCP_KEEPIDLE: 15, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}
-UNACKED_S = 10  # the other host has not even confirmed that packets arrived; that of a stopped process does
-HEARD_MS = 3000  # the host of a connection that was silent for a second confirms it every second, once it was asked
+UNACKED_S = 10  # the time limit for a TCP acknowledgement; the host of a stopped process still sends those
+HEARD_MS = 3000  # a peer is alive if heard within this time; once probed, its host answers every second
 ACCEPT_RETRY_S = 0.1  # after a failed accept, usually for lack of file descriptors
 NEARBY_US = 2000  # the longest round trip within a site
 
 
-_HEARD = Struct("=II")  # in Linux's tcp_info: milliseconds since the last data and the last confirmation came
+_HEARD = Struct("=II")  # in Linux's tcp_info: milliseconds since the last data and the last acknowledgement
 _HEARD_AT = 52
 _ROUND_TRIP = Struct("=I")  # also there: the smoothed round trip in microseconds, at first that of the handshake
 _ROUND_TRIP_AT = 68
@@ -82,18 +82,18 @@ class Socket(Protocol):
 
 
 def tune_socket(sock: Socket, *, outgoing: bool) -> None:
-    """What every TCP connection between programs of a cluster should have.
+    """Sets the options that every TCP connection between programs of a cluster should have.
 
-    :param outgoing: we connected to a server, whose silence keeps requests waiting.
+    :param outgoing: this side connected to a server, whose silence keeps requests waiting.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    # A host that lost its power sends no farewell: its connections end after half a minute of silence.
+    # A host that loses power does not close its connections. Keep-alive ends them after 30 s of silence.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, seconds in KEEPALIVE.items():
         sock.setsockopt(socket.IPPROTO_TCP, option, seconds)
     if outgoing:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_S * 1000)
-    with suppress(OSError):  # it has ended already, or the choice is not ours
+    with suppress(OSError):  # the connection has ended, or the system forbids the change
         _avoid_bbr_nearby(sock)
 
 
@@ -127,9 +127,9 @@ def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
             return False
         if min(_HEARD.unpack_from(state, _HEARD_AT)) < HEARD_MS:
             return True
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # the silence is longer: the host is asked at once
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # idle for over 1 s, so this probes at once
     except OSError:
-        pass  # it has ended, which will be told
+        pass  # the connection has ended, which its receiver will learn
     return False
 
 
@@ -140,7 +140,7 @@ def _tune_stream(stream: anyio.abc.ByteStream, *, outgoing: bool) -> None:
 
 
 class TaskHome:
-    """A task group with an owner of its own, for an object that lives as long as the event loop pleases.
+    """A task group with its own host task, for an object whose lifetime is not bound to a block.
 
     Opened by the first ``group()``, closed by ``aclose()``. A task started in it must not let an exception out.
     """
@@ -178,7 +178,7 @@ class TaskHome:
             self._ended.set()
 
     async def aclose(self) -> None:
-        """Every task of the group has ended."""
+        """Cancels all tasks of the group, and waits for them."""
         if self._group is not None and self._ended is not None:
             self._group.cancel_scope.cancel()
             with anyio.move_on_after(CLEANUP_S, shield=True):
@@ -186,7 +186,7 @@ class TaskHome:
 
 
 def call_soon(action: Callable[[], None]) -> None:
-    """``action()`` runs in one of the next turns of the running event loop, asyncio's or trio's."""
+    """Schedules ``action()`` for one of the next iterations of the running event loop, asyncio's or trio's."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
@@ -198,7 +198,7 @@ def call_soon(action: Callable[[], None]) -> None:
 
 
 def call_later(delay_s: float, action: Callable[[], None]) -> Callable[[], None]:
-    """``action()`` runs after the delay on the running event loop, unless the returned function is called first."""
+    """Schedules ``action()`` on the running event loop after the delay. The returned function cancels it."""
     try:
         return asyncio.get_running_loop().call_later(delay_s, action).cancel
     except RuntimeError:
@@ -279,7 +279,7 @@ class StreamChannel(Channel):
         return self._local
 
     async def run(self, receiver: Receiver) -> None:
-        """Moves bytes until the connection ends, then tells ``receiver``. Cancelled, the connection is aborted."""
+        """Moves bytes until the connection ends, then notifies ``receiver``. Cancelling it aborts the connection."""
         try:
             async with anyio.create_task_group() as group:
                 self._scope = group.cancel_scope
@@ -313,7 +313,7 @@ class StreamChannel(Channel):
             scope.cancel()
 
     async def _receive(self, receiver: Receiver) -> None:
-        # Also for a paused channel one piece is taken: a stream that nobody has received from yet may read without end.
+        # Receive once even for a paused channel, because a stream may buffer without limit until its first receive.
         while not self._closing:
             try:
                 data = memoryview(await self._stream.receive(RECEIVE_BYTES))

@@ -1,12 +1,13 @@
-"""Connections over TCP and Unix sockets on asyncio, uvloop for preference: the built-in transport, and what others use.
+"""Connections over TCP and Unix sockets on asyncio, preferably uvloop: the built-in transport, and the base of others.
 
-Two things decide what a small request costs here. The bytes of a connection land in the buffer that its receiver hands
-out (``asyncio.BufferedProtocol``), so nothing is copied or allocated on the way in. And on the way out a system call
-costs several times what everything else does, so writes are corked: whatever core writes, to whichever connection,
-while it handles one receive is queued and leaves in one call for each connection when that receive is done. What is
-written outside of a receive (completions of worker threads, timers) leaves at the end of the loop's turn in the same
-way. Measured on uvloop with messages of 48 bytes and 4 KiB: 3.3 µs for a ``writelines`` each, 0.7 µs in batches of 32;
-up to 64 KiB one joined ``write`` and ``writelines`` cost the same, above that ``writelines`` copies nothing.
+Two things decide what a small request costs here. The bytes of a connection are received into the buffer that its
+receiver supplies (``asyncio.BufferedProtocol``), so nothing is copied or allocated on the way in. And on the way out a
+system call costs several times what everything else does, so writes are corked: whatever core writes, to whichever
+connection, while it handles one receive is queued and leaves in one call for each connection when that receive is done.
+What is written outside of a receive (completions of worker threads, timers) leaves at the end of the loop's iteration
+in the same way. Measured on uvloop with messages of 48 bytes and 4 KiB: 3.3 µs for a ``writelines`` each, 0.7 µs in
+batches of 32; up to 64 KiB one joined ``write`` and ``writelines`` cost the same, above that ``writelines`` copies
+nothing.
 
 Under trio, which has no protocols, the same transport works through the stream adapter of ``toolkit.net.streams``.
 """
@@ -45,7 +46,7 @@ logger = logging.getLogger(__name__)
 KiB = 1024
 HIGH_WATER_BYTES = 1024 * KiB  # queued beyond this, a channel is congested
 LOW_WATER_BYTES = 256 * KiB  # drained below this, it is writable again
-FLUSH_BYTES = 32 * KiB  # so much leaves before the end of the receive: the other side works on it meanwhile
+FLUSH_BYTES = 32 * KiB  # this much is sent before the receive ends, so that the peer can start working on it
 JOIN_BYTES = 64 * KiB  # up to this much is joined: a copy is cheaper than a long list of buffers
 BACKLOG = 1024
 
@@ -60,11 +61,11 @@ class _Cork:
         self.pipe = Pipe()
         self.dirty: list[TcpChannel] = []
         self.in_receive = False
-        """Who has set it flushes."""
+        """While this is set, the code that set it is responsible for the flush."""
         self._scheduled = False
 
     def flush_soon(self) -> None:
-        """At the end of this turn of the loop."""
+        """Schedules a flush for the end of this iteration of the loop."""
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._flush_scheduled)
@@ -137,7 +138,7 @@ class TcpChannel(Channel):
             self.flush()
 
     def flush(self) -> None:
-        """Everything written so far is handed to the operating system, or waits for room there."""
+        """Passes all queued data to the operating system, or to the buffer that waits for the socket."""
         queue = self._queue
         if not queue:
             return
@@ -154,14 +155,14 @@ class TcpChannel(Channel):
             self._write_many(queue)
 
     def write_now(self, data: Buffer) -> None:
-        """As ``write``, for who knows that nothing follows soon."""
+        """As ``write``, but without corking, for a caller that knows that no more data follows soon."""
         if self._queue or self._backlog or self._ended:
             self.write((data,))
         else:
             self._transport.write(data)
 
     def splice(self, before: Sequence[Buffer], body: Buffer) -> Spliced | None:
-        """As ``write`` of both, where that can be without a copy of the body. For core alone: see ``splicing``."""
+        """Writes ``before`` and ``body``, if possible without copying the body. Only for core: see ``splicing``."""
         parts = None if self._ended or self._cork.pipe.refused else cut(body)
         if parts is None:
             self.write([*before, body])
@@ -171,7 +172,7 @@ class TcpChannel(Channel):
         return spliced
 
     def send_file(self, before: Sequence[Buffer], body: FileRange) -> None:
-        """As ``write`` of both. For core alone: see ``file_ranges``."""
+        """Writes ``before`` and the file range. Only for core: see ``file_ranges``."""
         if not self._ended:
             self._write_before(before, (body,))
 
@@ -218,9 +219,9 @@ class TcpChannel(Channel):
         return not self._reading
 
     def keep_paused(self) -> None:
-        """The event loop reads nothing for a paused channel, whatever it has begun by itself."""
+        """Pauses a paused channel again, because the event loop may have started reading by itself."""
         if self.paused and not self._ended:
-            self._transport.resume_reading()  # asyncio of Python 3.11.2 reads, and takes itself for paused
+            self._transport.resume_reading()  # asyncio of Python 3.11.2 reads while it believes it is paused
             self._transport.pause_reading()
 
     def close(self) -> None:
@@ -255,14 +256,14 @@ class TcpChannel(Channel):
     def local(self) -> Address:
         return self._local
 
-    # The protocol below tells what happens to the connection.
+    # The protocol below calls these methods to report the events of the connection.
 
     def finished(self, receiver: Receiver | None) -> bool:
-        """The other side sends nothing more. Returns whether the receiver may still answer and closes the channel."""
+        """Handles the end of input. Returns whether the receiver may still answer, and will close the channel."""
         finished = getattr(receiver, "finished", None)
         if finished is None or self._ended:
             return False
-        self._receiving = False  # an event loop that is told to read on would find the same end again
+        self._receiving = False  # resuming would only report the same end of input again
         finished()
         return True
 
@@ -289,7 +290,7 @@ class _Protocol(asyncio.BufferedProtocol):
     def __init__(
         self, channels: dict[TcpChannel, None], cork: _Cork, accept: Accept, address: Address, *, outgoing: bool = False
     ) -> None:
-        """:param outgoing: we connected to a server, whose silence keeps requests waiting."""
+        """:param outgoing: this side connected to a server, whose silence keeps requests waiting."""
         self._channels = channels
         self._cork = cork
         self._accept = accept
@@ -323,7 +324,7 @@ class _Protocol(asyncio.BufferedProtocol):
             asyncio.get_running_loop().call_soon(channel.keep_paused)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._scratch  # of a connection that was not accepted
+        return self._scratch  # only for a connection that was not accepted
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._receiver is None:
@@ -395,7 +396,7 @@ class TcpTransport(Transport):
     """The plain transport, for ``host:port``, ``[v6]:port``, ``:port`` (every interface) and ``unix:/path``."""
 
     def __init__(self, *, share_ports: bool = False) -> None:
-        """:param share_ports: as ``sharing_ports`` says."""
+        """:param share_ports: see ``sharing_ports``."""
         self._share_ports = share_ports
         self._cork: _Cork | None = None
         self._streams: StreamTransport | None = None
@@ -423,7 +424,7 @@ class TcpTransport(Transport):
             raise TransportError(f"no connection to {address}: {error}") from error
         except BaseException:
             if protocol.channel is not None:
-                # Cancelled in the very moment it was made. uvloop then drops the connection without a word to anybody.
+                # Cancelled just as the connection was made. uvloop then drops it without calling the protocol.
                 protocol.channel.abort()
                 loop.call_soon(protocol.connection_lost, None)
             raise
@@ -467,7 +468,7 @@ class TcpTransport(Transport):
         for channel in tuple(self._channels):
             channel.abort()
         if self._channels:
-            await asyncio.sleep(0)  # the loop tells the receivers in its next turn
+            await asyncio.sleep(0)  # the loop notifies the receivers in its next iteration
         if self._cork is not None:
             self._cork.pipe.close()
         if self._streams is not None:
@@ -550,9 +551,9 @@ async def _bind_tcp(loop: asyncio.AbstractEventLoop, host: str, port: int, share
 
 
 def bind_unix(path: str) -> socket.socket:
-    """A listening socket at ``path``. A socket file that nobody listens on any more is replaced.
+    """Returns a listening socket at ``path``. It replaces a socket file that has no listener any more.
 
-    :raises TransportError: somebody listens there, or the path cannot be used.
+    :raises TransportError: another process listens there, or the path cannot be used.
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -595,14 +596,14 @@ def unix_socket_identity(path: str) -> tuple[int, int] | None:
 
 
 def _unlinker(path: str) -> Callable[[], None]:
-    """Removes the socket file that is at ``path`` now, and no other that took its place."""
+    """Returns a function that removes the socket file now at ``path``, but not one that has replaced it."""
     owned = unix_socket_identity(path)
 
     def unlink() -> None:
         if owned is not None and unix_socket_identity(path) == owned:
             try:
                 os.unlink(path)
-            except OSError as error:  # the disk under it may have failed, which must not spoil an orderly end
+            except OSError as error:  # a failed disk must not prevent a clean shutdown
                 logger.warning("cannot remove the socket %s: %s", path, error.strerror)
 
     return unlink
@@ -627,7 +628,7 @@ async def _listen_streams(address: Address, *, share: bool = False) -> list[Stre
     host, port, path = split_address(address)
     try:
         if path is not None:
-            # Bound here only to find out whether somebody listens; anyio wants to bind by itself.
+            # This bind only checks whether another process listens there; anyio does its own.
             bind_unix(path).close()
             with within_reach(path) as short:
                 listener: anyio.abc.Listener[anyio.abc.SocketStream] = await anyio.create_unix_listener(short)

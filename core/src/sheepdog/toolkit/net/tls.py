@@ -3,10 +3,10 @@
 ``TlsChannel`` is the receiver of a plain channel and the channel of the receiver above it; records are made and read in
 memory (``ssl.MemoryBIO``), so it works on every event loop and over every transport. It can start with the connection
 (``TlsTransport`` wraps a whole transport) or in mid-stream, as NBD's STARTTLS does: put a ``Switch`` between the
-channel and whoever negotiates, and point it at a ``TlsChannel`` when both sides have agreed.
+channel and the receiver that negotiates, and point it at a ``TlsChannel`` when both sides have agreed.
 
-Bounded: at most a few receives' worth of records waits undecoded while reading is paused; what is written goes straight
-to the plain channel, whose congestion is ours.
+Its memory is bounded. While reading is paused, at most a few receives of records wait undecoded. Writes go straight to
+the plain channel, whose congestion this channel reports.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 KiB = 1024
 RECEIVE_BYTES = 128 * KiB
-PIECE_BYTES = 64 * KiB  # so much is encrypted before it is handed on
+PIECE_BYTES = 64 * KiB  # this much is encrypted before it is passed on
 RECORD_BYTES = 16 * KiB  # the most that TLS puts into one record
 LEFTOVER_BYTES_MAX = 256 * KiB
 
@@ -86,13 +86,13 @@ class TlsChannel(Channel, Receiver):
         policy: AccessPolicy | None = None,
     ) -> None:
         self._policy = policy
-        self._keys: frozenset[str] = frozenset()  # that revoke the other side's certificate
+        self._keys: frozenset[str] = frozenset()  # the revocation keys of the peer's certificate
         self._plain = plain
         self._accept = accept
         self._failed = failed
         if context.protocol is ssl.PROTOCOL_TLS_SERVER:
-            # Nobody resumes sessions here. A ticket that comes when the client has closed makes its system reset the
-            # connection, and what it sent last is lost on the way.
+            # Sessions are never resumed here. A ticket that arrives after the client has closed makes its host reset
+            # the connection, which loses the last data that the client sent.
             context.num_tickets = 0
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -101,15 +101,15 @@ class TlsChannel(Channel, Receiver):
         )
         self._view = memoryview(bytearray(RECORD_BYTES))  # grows after the handshake, if it is filled
         self._receiver: Receiver | None = None
-        self._established = False  # the receiver may write before it is ours
+        self._established = False  # separate, because a receiver may write before ``accept`` returns it
         self._paused = False
         self._stepping = False
         self._closing = False  # nothing more is written or received
-        self._farewell = False  # the other side said that it is done, or we closed
+        self._farewell = False  # the peer has sent close_notify, or this side has closed
         self._finished = False  # the receiver knows that nothing more comes, and may still answer
         self._ended = False
         self._drained = False  # the other side has closed, and all its bytes are decrypted
-        self._heard = False  # the other side has said something
+        self._heard = False  # the peer has sent at least one byte
         self._error: Exception | None = None
         self._step()  # a client speaks first
 
@@ -235,7 +235,7 @@ class TlsChannel(Channel, Receiver):
     # the engine
 
     def _step(self) -> None:
-        """Whatever can go on with the bytes at hand has gone on."""
+        """Advances the handshake and the decryption as far as the received bytes allow."""
         if self._stepping or self._closing:
             return
         self._stepping = True
@@ -264,7 +264,7 @@ class TlsChannel(Channel, Receiver):
                     return
                 self._deliver(receiver)
             elif (finished := getattr(receiver, "finished", None)) is None:
-                self.close()  # the other side is done; so are we
+                self.close()  # the peer has closed, so close this side too
             else:
                 self._finished = self._farewell = True
                 finished()
@@ -295,7 +295,7 @@ class TlsChannel(Channel, Receiver):
             while rest:
                 rest = rest[self._tls.write(rest[:PIECE_BYTES]) :]
                 if rest:
-                    self._send_records()  # what waits in memory is moved there again and again as it grows
+                    self._send_records()  # a growing memory buffer would be copied again and again
         except ssl.SSLError as error:
             self._fail(error)
 

@@ -1,9 +1,9 @@
-"""A cluster's own authority: makes certificates, and new ones in place of those that run out.
+"""A cluster's own certificate authority, which issues certificates and renews expiring ones.
 
-The only module that needs the library ``cryptography``; whoever shows or checks certificates does without.
+Only this module needs the library ``cryptography``. Presenting and verifying certificates works without it.
 
-An authority is its private key. The certificate that others know it by follows from that, so a host that is given the
-32 bytes of the key, as ``sheep join`` is, makes certificates that all others accept.
+An authority is defined by its private key, from which its certificate is derived. So a host that has the 32 bytes of
+the key, as ``sheep join`` does, can issue certificates that all other hosts accept.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CURVE = ec.SECP256R1()
 SECRET_BYTES = 32
 AUTHORITY_DAYS = 7300
 DAYS = 365
-EARLIER = datetime.timedelta(days=1)  # clocks differ, and a certificate is used at once
+EARLIER = datetime.timedelta(days=1)  # certificates are backdated, because clocks differ and they are used at once
 PRIVATE = 0o600
 NAME_MAX = 64  # characters; X.509 has no room for more
 NAME_PREFIX = "Sheepdog cluster "
@@ -58,18 +58,18 @@ class Authority:
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         builder = builder.add_extension(usage, critical=True)
         self.certificate = _pem(builder.sign(key, hashes.SHA256()))
-        """In PEM format: what others need to believe it."""
+        """Its certificate in PEM format, which peers need in order to trust it."""
 
     @classmethod
     def new(cls) -> Authority:
-        """Of a new cluster."""
+        """Creates the authority of a new cluster."""
         return cls(ec.generate_private_key(CURVE))
 
     @classmethod
     def of_secret(cls, secret: bytes) -> Authority:
-        """The one whose ``secret`` that is.
+        """The authority that has this ``secret``.
 
-        :raises ConfigError: it is nobody's.
+        :raises ConfigError: it is not a valid key.
         """
         if len(secret) != SECRET_BYTES:
             raise ConfigError(f"the key of an authority has {SECRET_BYTES} bytes, not {len(secret)}")
@@ -80,7 +80,7 @@ class Authority:
 
     @classmethod
     def read(cls, path: str) -> Authority:
-        """The one that ``write`` stored.
+        """Loads the authority that ``write`` has stored.
 
         :raises ConfigError: there is none in the file.
         """
@@ -97,11 +97,11 @@ class Authority:
 
     @property
     def secret(self) -> bytes:
-        """All of it: whoever knows this makes certificates that the cluster accepts."""
+        """The private key. It suffices to issue certificates that the cluster accepts."""
         return self._key.private_numbers().private_value.to_bytes(SECRET_BYTES, "big")
 
     def write(self, path: str) -> None:
-        """The file has the key, for its owner alone.
+        """Writes the key to a file that only its owner can read.
 
         :raises ConfigError: it cannot be written.
         """
@@ -111,8 +111,8 @@ class Authority:
     def issue(self, identity: Identity, days: int = DAYS, hosts: Sequence[str] = ()) -> str:
         """A new key with its certificate, and that of the authority: a whole file in PEM format.
 
-        :param hosts: names and addresses, for programs that look at these (NBD clients do); sheep do not.
-        :raises ConfigError: the name is empty or too long, or a host is no name.
+        :param hosts: names and addresses, for programs that check them (NBD clients do); sheep do not.
+        :raises ConfigError: the name is empty or too long, or a host is neither a name nor an address.
         """
         if not 0 < len(identity.name) <= NAME_MAX:
             raise ConfigError(f"the name of a certificate has 1 to {NAME_MAX} characters, not {len(identity.name)}")
@@ -132,7 +132,7 @@ class Authority:
         return _key_pem(key) + _pem(builder.sign(self._key, hashes.SHA256())) + self.certificate
 
     def renew(self, path: str, days: int | None = None, *, moves: Mapping[str, str] | None = None) -> None:
-        """The file has a new key and certificate for the same role, name, volumes and hosts, in one step.
+        """Atomically replaces the file's key and certificate, keeping the role, name, volumes and hosts.
 
         Other authorities in the file stay unless this one has replaced them: during a rotation both are trusted.
 
@@ -258,7 +258,7 @@ def _names(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:
 
 
 def _uris(text: str) -> str:
-    """Those of the first certificate in the text, in one."""
+    """The URIs of the first certificate in the text, joined with spaces."""
     found = _CERTIFICATE.search(text)
     certificate = _parse(found[0]) if found else None
     names = _names(certificate) if certificate is not None else None

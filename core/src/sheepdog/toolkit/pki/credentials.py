@@ -1,15 +1,15 @@
-"""The certificate of one program, its key, and the authority that it believes: what TLS needs at both ends.
+"""A program's certificate, its key, and the authority that it trusts: what TLS needs at both ends.
 
-All three may stand in one file, as ``dog cluster certificate`` writes it; then a new certificate takes the place of the
-old one in one step. Files are looked at for each new connection and read again when they have changed, so a renewed
-certificate needs no restart, and connections that exist go on. What cannot be used is named in the log, and the former
-certificate stays in use.
+All three may be in one file, as ``dog cluster certificate`` writes it, so that a renewal replaces them atomically. The
+files are checked for each new connection, and reloaded if they have changed. A renewed certificate thus needs no
+restart, and existing connections continue. If the new files are unusable, that is logged, and the former certificate
+stays in use.
 
-A program that has the authority renews its certificate when it is about to run out, and also when it is not valid yet.
-A certificate that was made under a wrong clock is therefore replaced as soon as the clock is right again.
+A program that has the authority renews its certificate when it is about to expire, and also when it is not valid yet. A
+certificate that was issued under a wrong clock is therefore replaced as soon as the clock is right again.
 
-Reading certificates takes nothing but ``ssl``: a handshake with oneself, in memory, shows what is in one's own
-certificate, and proves that key, certificate and authority fit together.
+Reading certificates needs only ``ssl``. The program does a handshake with itself in memory, which reveals the fields of
+its own certificate, and proves that key, certificate and authority match.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from sheepdog.toolkit.textfiles import read_named
 logger = logging.getLogger(__name__)
 
 DAY_S = 24 * 3600
-SOON_S = 30 * DAY_S  # so long before its end a certificate is to be renewed; short-lived ones after two thirds
-AGAIN_S = 3600  # until a renewal that did not help is tried again
+SOON_S = 30 * DAY_S  # a certificate is due this long before it expires; a short-lived one after two thirds
+AGAIN_S = 3600  # the delay before a failed renewal is retried
 
-ANY_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME: dates are looked at here, to say more than a failure
+ANY_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME: this module checks dates, for better messages
 RENEW = "dog cluster certificate renew"
 
 
@@ -132,7 +132,7 @@ class Credentials:
         return not self._loaded.begins_s <= time.time() <= self._loaded.due_s
 
     def _warn_if_early(self) -> None:
-        """This is no error: the clock of a host that has just booted may still be set."""
+        """Only warns of a certificate that is not valid yet, because a freshly booted host may still set its clock."""
         if time.time() < self._loaded.begins_s:
             logger.warning(
                 "%s is not valid before %s, and the clock of this host says %s; set the clock, or else run: %s %s",
@@ -143,7 +143,7 @@ class Credentials:
         stamp = file_stamps(self._paths)
         if stamp == self._stamp:
             return
-        self._stamp = stamp  # what cannot be used is said once
+        self._stamp = stamp  # unusable files are logged only once
         try:
             loaded = self._load()
             check_time(self.certificate, loaded.ends_s)
@@ -166,7 +166,7 @@ class Credentials:
             logger.warning("%s cannot be renewed: %s", self.certificate, error)
 
     def _load(self) -> _Loaded:
-        # In ASCII: whatever else stands between the certificates means nothing.
+        # Reduce the text to ASCII. Other characters can only be between the certificates, where they are ignored.
         certificate, key, authority = (
             read_named(path, "the certificate file").encode("ascii", "replace").decode() for path in self._paths
         )
@@ -211,9 +211,9 @@ def file_stamps(paths: Iterable[str]) -> tuple[object, ...]:
 
 
 def check_time(path: str, ends_s: float) -> None:
-    """The certificate can still be used.
+    """Checks that the certificate has not expired.
 
-    :raises ConfigError: it has run out; the message says when, and what to do.
+    :raises ConfigError: it has; the message says when, and what to do.
     """
     if ends_s <= time.time():
         raise ConfigError(
@@ -238,14 +238,14 @@ def _context(kind: int, chain: str, authority: str) -> ssl.SSLContext:
 
 
 def _own_certificate(chain: str, authority: str) -> dict[str, Any]:  # Any: as ssl shows certificates
-    """What a server of the same authority sees of our certificate when we show it, whatever the time.
+    """The fields of our certificate as a server of the same authority sees them, ignoring its validity period.
 
-    :raises ssl.SSLError: it is not satisfied.
+    :raises ssl.SSLError: the server refuses it.
     """
     server = _context(ssl.PROTOCOL_TLS_SERVER, chain, authority)
     server.verify_flags |= ANY_TIME
     client = _context(ssl.PROTOCOL_TLS_CLIENT, chain, authority)
-    client.verify_mode = ssl.CERT_NONE  # that of the server is the same one, and need not be good for servers
+    client.verify_mode = ssl.CERT_NONE  # the server has the same certificate, which may be valid only for clients
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)]
     while ends:
@@ -256,7 +256,7 @@ def _own_certificate(chain: str, authority: str) -> dict[str, Any]:  # Any: as s
                 continue
             ends.remove(end)
             shown = end.getpeercert() or {}
-    return shown  # the server is the last to be done
+    return shown  # the server finishes last
 
 
 def reason(error: Exception) -> str:

@@ -1,11 +1,11 @@
 """What the rotation of a cluster's authority does to the certificate files of one sheep.
 
 There are three steps. Every member takes a step before any member takes the next one, so at all times each sheep trusts
-what the others show. Repeating a step changes nothing.
+the certificates of the others. Repeating a step changes nothing.
 
-``accept``  the files trust the new authority beside the old ones.
-``use``     the certificates are issued anew by the new authority.
-``retire``  the files no longer trust the old authorities.
+* ``accept``: the files trust the new authority beside the old ones.
+* ``use``: the new authority reissues the certificates.
+* ``retire``: the files no longer trust the old authorities.
 """
 
 from __future__ import annotations
