@@ -1,4 +1,4 @@
-"""What is secret is said only where nobody else can listen."""
+"""Secrets are sent only over connections that no third party can read."""
 
 import socket
 from types import SimpleNamespace

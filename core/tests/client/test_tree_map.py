@@ -33,7 +33,7 @@ class Inode:
 
 
 def test_no_stored_entry_is_lost(monkeypatch):
-    """After any write the tree lists every stored entry once, and another client can go on from there."""
+    """After any write the tree lists every stored entry once, and another client can continue from there."""
     monkeypatch.setattr(tree_map, "insert", partial(btree.insert, leaf_entries_max=4))
     chance, known = random.Random(1), {}
     objects = {INODE: bytearray(MAP_OFFSET) + btree.BtreeNode().pack()}

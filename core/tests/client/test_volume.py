@@ -127,7 +127,7 @@ def test_clear_map(sheep: MemorySheep, connection: Connection) -> None:
 
 
 def test_header_change_keeps_unknown_bytes(sheep: MemorySheep, connection: Connection) -> None:
-    """Bytes of the header that nobody knows are written back as they were."""
+    """Unknown bytes of the header are written back unchanged."""
     from dataclasses import replace
 
     vid = create(connection, b"a", 16 * MiB)
@@ -203,7 +203,7 @@ def test_hypervolume_splits(sheep: MemorySheep, connection: Connection, monkeypa
 
 @pytest.mark.parametrize("policy", [0, 1], ids=["flat", "tree"])
 def test_closed_volumes_take_no_memory(connection: Connection, policy: int) -> None:
-    """The 12 MiB of an inode are free as soon as nobody has the volume, not when Python looks for circles."""
+    """The 12 MiB of an inode are freed with the last reference to the volume, without the cycle collector."""
 
     class Watched(bytearray):
         pass

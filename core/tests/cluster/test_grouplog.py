@@ -117,7 +117,7 @@ RECORDS = st.one_of(
 
 @given(st.lists(RECORDS, max_size=60), st.integers(0, 60))
 def test_snapshot(records, cut):
-    """A state restored from a snapshot goes on exactly as the original; the events of any log are sound."""
+    """A state restored from a snapshot continues exactly as the original; the events of any log are sound."""
     state = GroupState()
     events = [event for event in map(state.apply, records[:cut]) if event is not None]
     twin, position = GroupState.from_snapshot(state.snapshot_record(session(9), 42))

@@ -82,7 +82,7 @@ def cluster():
 
 
 async def test_partition():
-    """A node cut off is lost, and cannot join until the partition heals; the others go on."""
+    """A partitioned node loses its session, and cannot join until the partition heals; the others continue."""
     async with memory_cluster(seed=3, session_s=0.1, detection_s=0.05) as cluster:
         a, b = [await cluster.spawn(kit_node(i)) for i in range(2)]
         cluster.hub.partition(b.node.id)
@@ -153,7 +153,7 @@ async def test_delay(cluster):
 
 
 async def test_long_history(cluster):
-    """What everybody has read is dropped from memory; who joins later still gets everything from then on."""
+    """Events that all members have read are dropped from memory, and a later member gets all events from its join."""
     async with cluster as cluster:
         a = await cluster.spawn(kit_node(0))
         for i in range(3000):

@@ -113,7 +113,7 @@ async def test_large_greeting():
 
 @pytest.mark.anyio
 async def test_leaving_hangs(monkeypatch):
-    """A service that does not answer any more keeps nobody from leaving."""
+    """A service that no longer answers does not keep a node from leaving."""
     monkeypatch.setattr(groupsession, "GOODBYE_S", 0.05)
     driver = FakeDriver(hangs=True)
     with anyio.fail_after(10):

@@ -19,7 +19,7 @@ changes = st.lists(
 
 
 def heirs(states, vid):
-    """The living volumes whose line leads to ``vid``, or to a parent that nobody knows."""
+    """The living volumes that descend from ``vid``, or from an unknown parent."""
     found = set()
     for state in states.values():
         ancestor = state
@@ -75,7 +75,7 @@ def test_nearest_first():
 
 
 def test_lines_that_end():
-    """Whoever goes through the living may leave out what descends from one of them."""
+    """A caller that iterates over the living volumes can skip the descendants of one of them."""
     families = Families()
     for vid, parent in ((1, 0), (2, 1), (3, 2), (4, 1), (5, 4)):
         families.put(VdiState(vid=vid, parent_vid=parent))
@@ -90,7 +90,7 @@ def test_lines_that_end():
 
 
 def test_volumes_that_descend_from_each_other():
-    """Bytes that make no sense end no search: such volumes count as alive."""
+    """A cycle of parents, as from corrupt data, causes no endless search. Such volumes count as living."""
     families = Families()
     for vid, parent in ((1, 2), (2, 1), (3, 3)):
         families.put(VdiState(vid=vid, parent_vid=parent))

@@ -102,7 +102,7 @@ def test_trunk_inverse(entries):
 
 
 def test_empty_log():
-    """A directory that nobody saved to has an empty log."""
+    """A directory without saved snapshots has an empty log."""
     assert SnapshotLog.unpack(b"").records == ()
 
 

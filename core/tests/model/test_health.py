@@ -44,7 +44,7 @@ def recovery(**values: Any) -> dict[str, Any]:
 
 
 def test_nothing_is_wrong() -> None:
-    """Whoever left before everybody had everything is not missed."""
+    """A node that has left is no problem once the members have all data."""
     assert judge(Facts([member(), member("b:7000")], [("c:7000", 1)], 2, Counter({2: 7}))) == []
     assert judge(Facts([raft("a", "a:7100"), raft("b", "a:7100")])) == []  # two cannot do better
     assert judge(Facts([raft("a"), raft("b"), raft("c"), raft("d")])) == []

@@ -38,7 +38,7 @@ def test_documented_tree():
 @settings(max_examples=200)
 @given(st.data())
 def test_freed_with_the_last_reference(data):
-    """In any order of snapshots, clones and drops, the ledger is empty exactly when nobody refers to the object."""
+    """In any order of snapshots, clones and drops, the ledger is empty exactly when the object is unreferenced."""
     references = [[0, 0]]  # (generation, count) of every map entry that names the object
     current = UNSHARED
     for _ in range(data.draw(st.integers(1, 25))):

@@ -1,4 +1,4 @@
-"""What moves between two rings, against the holders of many objects."""
+"""Compares the computed moves between two rings with the replica nodes of many objects."""
 
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ def pairs(before: Ring, now: Ring, widths: set[int]) -> set[tuple[tuple[NodeId, 
 @settings(deadline=None)
 @given(MEMBERS, MEMBERS, WIDTHS)
 def test_whatever_changes(first: list[Node], second: list[Node], widths: set[int]) -> None:
-    """Nothing moves that is not told, whoever comes, goes, or has another weight or zone."""
+    """The result includes every move, whichever nodes join, leave, or change their weight or zone."""
     before, now = Ring(first), Ring(second)
 
     told = moves(before, now, widths)
@@ -60,7 +60,7 @@ def test_one_of_many() -> None:
 
 
 def test_everything_changes() -> None:
-    """Where too much changes nobody waits for an exact answer."""
+    """If too many positions change, ``moves`` returns ``None`` instead of a slow exact answer."""
     nodes = [Node(NodeId.of(f"10.0.0.{number}", 7000), 128, number) for number in range(1, 101)]
     heavier = [replace(node, vnodes=2 * node.vnodes) for node in nodes]
 

@@ -33,7 +33,7 @@ def nodes_of(row):
 
 @pytest.mark.parametrize("number", range(3))
 def test_recorded_ring(number):
-    """Every position, and the holders of 200 objects, are those of the original."""
+    """Every position, and the replica nodes of 200 objects, are those of the original."""
     row = vectors()["rings"][number]
     nodes = nodes_of(row)
     ring = Ring(nodes)
@@ -64,7 +64,7 @@ def test_auto_vnodes_of_recorded_rings():
 
 
 def test_auto_vnodes_without_space():
-    """Where nobody has space, vnodes stay as announced."""
+    """If no node has space, vnodes stay as announced."""
     nodes = [Node(NodeId.of("10.0.0.1", port), port) for port in (3, 4)]
 
     assert auto_vnodes(nodes) == tuple(nodes)
@@ -116,7 +116,7 @@ def test_no_disk():
 
 @given(members(), OIDS, COPIES)
 def test_zones_apart(nodes, oid, copies):
-    """Holders are in distinct zones, as many as asked for or as there are zones, and all of them store."""
+    """Replica nodes are storage nodes in distinct zones, as many as requested or as there are zones."""
     ring = Ring(nodes)
     holders = ring.holders(oid, copies)
 
@@ -157,7 +157,7 @@ def test_order_of_members(nodes, random, oid):
 
 
 def test_gateways_only():
-    """Where nobody stores, nobody holds."""
+    """A ring without storage nodes gives no replica nodes."""
     ring = Ring([Node(NodeId.of("10.0.0.1", 1), 0)])
 
     assert ring.holders(1, 3) == ()
@@ -187,7 +187,7 @@ def test_cache_bounded(monkeypatch):
 
 
 def test_common_positions():
-    """A gateway that comes leaves the positions as they are; another second address of a node makes new holders."""
+    """A new gateway shares the ring's positions, and a node's changed second address shows in the replica nodes."""
     nodes = [Node(NodeId.of("10.0.0.1", port), 8, zone=port) for port in range(1, 5)]
     ring = Ring(nodes)
     moved = Node(NodeId.of("10.0.0.1", 1, "10.1.0.1", 7), 8, zone=1)

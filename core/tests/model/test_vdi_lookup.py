@@ -163,7 +163,7 @@ def test_unknown_tag():
 
 
 def test_deleted_head():
-    """A name that has only snapshots left is free again, and its line of snapshot ids goes on."""
+    """A name that has only snapshots left is free again, and its snapshot ids continue."""
     numbers = Numbers()
     numbers.create("test")
     numbers.snapshot("test", "a")

@@ -47,7 +47,7 @@ def test_inverse(states):
 
 
 def test_normal():
-    """A normal lock excludes everybody, its owner too, and may be released from anywhere."""
+    """A normal lock excludes every node, including its owner, and any node may release it."""
     held = FREE.lock(A, NORMAL)
 
     assert (held.lock_state, held.owner) == (LockState.LOCKED, A)
@@ -81,14 +81,14 @@ def test_shared():
 
 
 def test_shared_after_refresh():
-    """Who joins while nobody is modified is as fresh as the others."""
+    """A node that joins a shared lock while no participant is modified has a valid inode, as the others do."""
     calm = FREE.lock(A, SHARED).validate(A)
 
     assert calm.lock(B, SHARED).participant(B) is SharedState.SHARED
 
 
 def test_coherence():
-    """One writer makes all others stale; each becomes fresh by itself, and with it whoever was not stale."""
+    """A writer invalidates all other participants. One that validates becomes shared, and so does the writer."""
     three = FREE.lock(A, SHARED).lock(B, SHARED).lock(C, SHARED)
 
     stale = three.invalidate_others(B)
@@ -134,7 +134,7 @@ def test_node_left():
 
 
 def test_node_returned():
-    """Who shares again after an absence has an old inode in memory. Nobody shares a volume that is locked by now."""
+    """A node that returns to a shared lock is invalidated. It cannot share a volume that is locked by now."""
     shared = FREE.lock(A, SHARED)
     assert shared.rejoined(B).participant(B) is SharedState.INVALIDATED
     assert shared.rejoined(A) is shared

@@ -219,7 +219,7 @@ OBSERVER = """
 
 
 def test_observers_hear(install, host, caplog):
-    """Announcements reach every observer; what an observer raises is logged and harms nobody."""
+    """Announcements reach every observer. An observer's exception is logged, and does not affect the others."""
     install("sheepdog-observer-a", "observer_a", OBSERVER, [("sheepdog.observer", "a")])
     install("sheepdog-observer-b", "observer_b", OBSERVER, [("sheepdog.observer", "b")])
     announcer = host.load_observers(["a", "b"])

@@ -160,8 +160,7 @@ def test_errors(make, tmp_path, monkeypatch, code, expected):
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EDQUOT])
 def test_failed_flush(make, tmp_path, monkeypatch, code):
-    """After a flush that failed, for whatever reason, no later one counts: the disk is to be taken out. What is written
-    anew and flushed is refused as well."""
+    """After a flush has failed for any reason, all later flushes of the disk fail, even those of new writes."""
     store = make(tmp_path)
     put(store, KEY, b"old")
     put(store, OTHER, b"old")
@@ -264,7 +263,7 @@ def test_last_disk_removed(make, tmp_path):
 
 
 def test_full_disk(make, mounted):
-    """On a full disk a create changes nothing; reading, writing in place and removing go on, and then creating too."""
+    """On a full disk a create changes nothing. Reads, overwrites and removals work, and then creates do again."""
     disk = mounted("disk", 8)
     store = make(disk)
     put(store, KEY, b"a" * 4 * MiB)
@@ -332,7 +331,7 @@ def test_discarded_space_comes_back(make, tmp_path):
 
 
 def test_without_fallocate(make, tmp_path, monkeypatch):
-    """Where the file system can neither reserve nor punch, sizes and bytes are the same all the same."""
+    """Sizes and bytes are the same on a file system that can neither preallocate nor punch holes."""
     monkeypatch.setattr(io, "_fallocate", lambda fd, mode, offset, length: False)
     store = make(tmp_path)
 

@@ -313,7 +313,7 @@ def test_file_that_vanishes_is_no_disk_failure(make, tmp_path, monkeypatch):
 
 
 def test_removed_sub_directory(by_vid, tmp_path):
-    """A sub-directory that somebody removed loses its objects, not the disk; it is made again when it is needed."""
+    """Removing a subdirectory loses its objects but not the disk. The store recreates it when it is needed."""
     store = filestore.FileStore(StoreOptions((str(tmp_path),)), by_vid)
     put(store, KEYS[0], b"data")
     put(store, KEYS[-1], b"data")
@@ -394,7 +394,7 @@ def test_reading_errors_while_moving_blame_the_source(make, tmp_path, monkeypatc
 
 
 def test_missing_strip_is_not_the_replica(make, tmp_path):
-    """A whole copy does not stand in for a strip."""
+    """A replica is not returned in place of a missing shard."""
     store = make(tmp_path)
     put(store, ShardKey(KEY.oid, REPLICA), b"data")
 

@@ -94,7 +94,7 @@ async def answer(stream, size=0):
     ids=["path", "value", "name", "headers", "empty lines", "chunk extension", "trailer", "pipeline"],
 )
 async def test_endless_input(start, repeated, monkeypatch):
-    """No part of a request but its body may go on for ever."""
+    """Every part of a request except its body has a size limit."""
     monkeypatch.setattr(http_server, "LINGER_S", 0.01)
     async with serving() as (address, server), await connect(address) as stream:
         await stream.send(start + repeated * (50_000 // len(repeated)))

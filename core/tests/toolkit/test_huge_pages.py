@@ -1,4 +1,4 @@
-"""Memory for large bodies: it is used again, but never while anybody can still see it."""
+"""Buffers for large bodies are reused, but never while a view of them exists."""
 
 import ctypes
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Stripes become strips and come back, whoever cuts them: the extension in C or the interpreter."""
+"""Stripes are split into shards and reassembled, both by the C extension and by the interpreter."""
 
 import random
 import subprocess
@@ -35,7 +35,7 @@ def test_extension_is_used():
 
 
 def test_without_extension():
-    """Where nothing could be compiled, strips are cut all the same."""
+    """Stripes are split into shards even without the C extension."""
     subprocess.run([sys.executable, "-c", WITHOUT_EXTENSION], check=True, timeout=60)
 
 
@@ -44,7 +44,7 @@ def test_without_extension():
 @pytest.mark.parametrize("count", [0, 1, 3, 5, 1027])
 @pytest.mark.parametrize("gap", [0, 7])
 def test_gathered(gather, strips, width, count, gap):
-    """Each row has its strips in order, and nothing around the rows is touched."""
+    """Each shard has its units in order, and the bytes around the shards are untouched."""
     data = random.Random(count).randbytes(count * strips * width)
     expected = b"." + (b"." * gap).join(rows_of(data, strips, width)) + b"."
     memory = memoryview(bytearray(b"." * len(expected)))
@@ -122,7 +122,7 @@ def test_strip_that_does_not_fit(scatter, room, length, index, width):
 
 @pytest.mark.parametrize("length", [1 << 20, 6 << 20, huge_pages.LENGTH_MAX + 1])
 def test_memory_for_strips(length):
-    """Whatever its size, it goes to a socket without a copy, and is nobody else's while a part of it is in use."""
+    """A buffer of any size can be sent without a copy, and is not reused while a part of it is in use."""
     whole = new_strips(length)
     assert len(whole) == length
     assert splicing.cut(whole) is not None

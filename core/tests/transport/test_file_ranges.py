@@ -94,6 +94,6 @@ def test_range_that_is_read_in_parts(path, monkeypatch):
 
 
 def test_range_that_is_not_there(path):
-    """Whoever reads it in the ordinary way finds out why."""
+    """A range beyond the end of the file gives ``None``, which leaves the error to the ordinary read."""
     assert cached_range(path, len(CONTENT) - 1, 2) is None
     assert not is_open(path)

@@ -18,7 +18,7 @@ class TestStreams(TransportKit):
         await transport.aclose()
 
     async def test_accept_errors_are_survived(self, anyio_backend, listen_address):
-        """A listener whose accept fails now and then goes on."""
+        """A listener continues after occasional failures of accept."""
 
         class Flaky(anyio.abc.Listener):
             def __init__(self, inner):

@@ -37,7 +37,7 @@ class TestTcp(TransportKit):
         await until(lambda: server.receivers, "the connection")
 
     async def test_silent_host(self, transport, listen_address, monkeypatch):
-        """Both sides ask the other host for signs of life; who waits for answers does not wait long for them."""
+        """Both sides use TCP keep-alive, and the connecting side also has a short timeout for acknowledgements."""
         made = []
 
         def recording(sock, *, outgoing):

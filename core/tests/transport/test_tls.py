@@ -81,7 +81,7 @@ class TestTls(TransportKit):
         assert len(server.receivers) == 1
 
     async def test_plain_client_is_refused(self, transport, listen_address):
-        """Somebody who does not speak TLS is disconnected and reaches no receiver."""
+        """A client that does not speak TLS is disconnected, and reaches no receiver."""
         server = await self.serve(transport, listen_address)
         plain = TcpTransport()
         client = await self.connect(plain, server)
@@ -114,7 +114,7 @@ class TestTls(TransportKit):
         assert receiver.updates <= 2 and receiver.errors == [None] and not receiver.faults
 
     async def test_cut_off(self, transport, listen_address, client_context):
-        """An end without TLS's farewell (somebody cut the stream) is told as an error."""
+        """An end of the stream without TLS's close_notify is reported as an error."""
         server = await self.serve(transport, listen_address)
         tcp = TcpTransport()
         receivers = []

@@ -1,4 +1,4 @@
-"""Memory that is filled by whoever asks for it."""
+"""Uninitialized buffers, which the caller fills."""
 
 import pytest
 

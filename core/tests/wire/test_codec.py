@@ -1,4 +1,4 @@
-"""The framing: whole requests come out however the bytes come in, and nothing unbounded goes on."""
+"""The framing: whole requests come out however the bytes are split, and all buffers are bounded."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_wide_buffer(size):
 
 @pytest.mark.parametrize("size", [WIDE_RECEIVE_BYTES // 2, WIDE_RECEIVE_BYTES])
 def test_strips_pass_the_wide_buffer(size):
-    """One strip after the other is received where it is needed, though most of it would fit into the buffer."""
+    """Consecutive shards are received directly into their own buffers, though most would fit into the wide one."""
     strip = Request(0x03, flags=1, data_length=size, body=bytes(size))
     decoder = request_decoder()
     decoder.widen()

@@ -55,7 +55,7 @@ def test_classes(code, kind):
 
 
 def test_unknown_code():
-    """A code that nobody knows is an error all the same."""
+    """An unknown result code still gives an error."""
     error = error_for(0x96)
 
     assert isinstance(error, RequestError)
