@@ -1,6 +1,5 @@
 """The process behind a ``Runner``. A child builds each cluster, and a copy of that child runs each plan on it."""
 
-import ctypes
 import gc
 import hashlib
 import importlib
@@ -15,11 +14,11 @@ import time
 import traceback
 from contextlib import closing
 from functools import partial
-from multiprocessing import Pipe
 
 from sheepdog import plugins
 
 from . import planted, tuning
+from .children import Child, ChildError, end_with_parent
 from .marks import LogReader
 from .plan import SEEDS_PER_CLUSTER
 from .raft_watch import RaftWatch
@@ -31,7 +30,6 @@ from .system.kernel import kernel
 from .world import World
 
 CPU_S_MAX = 200  # catches a loop without end
-_fork = ctypes.PyDLL(None).fork  # the hooks of ``os.fork`` would repair threads and locks that are simulated
 PRELOADED = (
     "sheepdog.daemon", "sheepdog.toolkit.filestore", "sheepdog_cluster_raft", "sheepdog_frontend_nbd",
     "sheepdog_redundancy_ec", "sheepdog_store_packs",
@@ -98,49 +96,22 @@ def _out_of_time(_, frame):
     raise SystemExit
 
 
-class Child:
-    """A forked copy of this process that answers each plan with ``answer(prepare(), plan)``."""
-
-    def __init__(self, prepare, answer):
-        (plans, self._plans), (self._outcomes, outcomes) = Pipe(duplex=False), Pipe(duplex=False)
-        self._pid = _fork()
-        if not self._pid:
-            try:
-                self._plans.close()
-                state = prepare()
-                while True:
-                    outcomes.send(answer(state, plans.recv()))
-            except EOFError:
-                pass
-            except BaseException:
-                traceback.print_exc(file=sys.__stderr__)
-            finally:
-                os._exit(0)
-        plans.close()
-        outcomes.close()
-
-    def ask(self, plan):
-        try:
-            self._plans.send(plan)
-            return self._outcomes.recv()
-        except (EOFError, OSError):
-            return Outcome(plan, "the simulation has crashed")
-
-    def close(self):
-        os.kill(self._pid, signal.SIGKILL)
-        os.waitpid(self._pid, 0)
-        self._plans.close()
-        self._outcomes.close()
+def _ask(child, plan):
+    try:
+        return child.ask(plan)
+    except ChildError as error:
+        return Outcome(plan, str(error))
 
 
 def _finish_in_a_copy(scenario, plan):
     with closing(Child(lambda: scenario, finish)) as child:
-        outcome = child.ask(plan)
+        outcome = _ask(child, plan)
     outcome.cpu_s += time.process_time() / SEEDS_PER_CLUSTER
     return outcome
 
 
 def main():
+    end_with_parent()
     preload()
     cluster = builder = None
     while sys.stdin.buffer.peek():
@@ -149,7 +120,7 @@ def main():
             if builder is not None:
                 builder.close()
             cluster, builder = plan.cluster, Child(partial(build, plan.cluster), _finish_in_a_copy)
-        pickle.dump(builder.ask(plan), sys.stdout.buffer)
+        pickle.dump(_ask(builder, plan), sys.stdout.buffer)
         sys.stdout.buffer.flush()
 
 

@@ -19,6 +19,7 @@ READ_WRITE, CREATE, DELETE_ON_CLOSE, JOURNALS = 2, 4, 8, 0x800 | 0x80000
 RESERVED, EXCLUSIVE = 2, 4
 SHM_UNLOCK, SHM_EXCLUSIVE = 1, 8
 POWERSAFE_OVERWRITE = 0x1000
+SINGLE_THREAD = 1
 UNIX_EPOCH_DAY = 2440587.5
 
 _handles = {}  # by the address of SQLite's structure
@@ -231,7 +232,12 @@ _VFS = Vfs(1, ctypes.sizeof(c_void_p), 512, None, b"simulated", None, _OF_THE_SY
 
 
 def register():
-    """Makes this VFS the default, and seeds SQLite's random numbers from it."""
+    """Makes this VFS the default, and seeds SQLite's random numbers from it.
+
+    SQLite's mutexes are turned off. They exclude nothing, because all simulated threads share one real thread. But a
+    mutex that is held during a fork would block the child, whose thread has another id.
+    """
     library = ctypes.CDLL(getattr(_sqlite3, "__file__", None))
+    assert library.sqlite3_shutdown() == library.sqlite3_config(SINGLE_THREAD) == library.sqlite3_initialize() == 0
     assert library.sqlite3_vfs_register(ctypes.byref(_VFS), 1) == 0
     library.sqlite3_randomness(0, None)
