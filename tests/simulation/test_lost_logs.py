@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from sheepdog.daemon.storage import opening
+from sheepdog.daemon.storage import crash_sums, opening
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
@@ -16,6 +16,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds
 from .outages import OBJECTS, POLICY_2_1, SIZE, Scene
+from .reaching import reaching
 from .test_local_store import Machines
 
 BLOCK, BLOCKS = 4096, 16
@@ -96,4 +97,5 @@ def test_one_node_loses_its_log(machines, tmp_path, seed):
                 same = await client.read(data_oid(scene.vid, index), 0, len(content)) == content
                 assert same, f"object {index} is wrong through node {client.gateway}; the victim was {victim}"
 
-    simulate(seed, scenario, setup="init", redundancies=[sheepdog_redundancy()])
+    with reaching(crash_sums, "distrust"):
+        simulate(seed, scenario, setup="init", redundancies=[sheepdog_redundancy()])
