@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from .product.plan import DATA_DISK, PLAIN, TWO_DISKS, TWO_NODES, WITNESS, Plan
+from .product.plan import DATA_DISK, PLAIN, REDUNDANCIES, TWO_DISKS, TWO_NODES, WITNESS, Plan
 from .product.runner import CHECKOUT, Runner
 
 SEEDS = range(32)
@@ -89,11 +89,20 @@ def test_planted_bug(runner, bug, symptom):
     assert any(words in found for words in symptom.split("|")), found
 
 
+def test_every_hunt_has_every_shape():
+    """Any 80 consecutive seeds have each number of hosts and each redundancy."""
+    wanted = {*(f"{count} hosts" for count in range(2, 8)), *(f"redundancy {name}" for name in REDUNDANCIES)}
+
+    for first in (0, 44, 14596311200012):
+        assert wanted <= {feature for seed in range(first, first + 80) for feature in Plan.draw(seed).features}
+
+
 @pytest.mark.slow
 def test_a_seed_repeats(runner):
-    """Another interpreter with other hashes logs the same lines at the same times."""
+    """Another interpreter, with other hashes and without the seed before, logs the same lines at the same times."""
     fixed = {"hosts": THREE, "faults": ("power_cut", "kill"), "redundancies": ("2:1",), "rounds": 1}
     command = [sys.executable, "-m", "tests.simulation.hunt", "--seeds", "1", "--plan", repr(fixed)]
+    runner.run(Plan.draw(0, **fixed))
     here = runner.run(Plan.draw(1, **fixed))
 
     there = subprocess.run(

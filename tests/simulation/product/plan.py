@@ -8,6 +8,11 @@ PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES, WITNESS = "one disk", "data disk", "two 
 SEEDS_PER_CLUSTER = 4  # building a cluster costs half as much as the faults do, so consecutive seeds share one
 REDUNDANCIES = {"2": (2, 1), "3": (3, 2), "2:1": (3, 1), "2:2": (4, 2), "4:1": (5, 1), "4:2": (6, 2)}
 """The hosts that each needs, and how many of them may fail."""
+SHAPES = (
+    (3, "3"), (2, "2"), (3, "2:1"), (4, "2:2"), (3, "2"), (2, "2"), (6, "4:2"), (3, "3"), (3, "2:1"), (4, None),
+    (2, "2"), (3, "3"), (5, "4:1"), (3, "2:1"), (2, "2"), (4, "3"), (3, "2:1"), (7, None), (3, "3"), (2, "2"),
+)  # fmt: skip
+"""The hosts and the default redundancy of consecutive clusters, so that every hunt has each. None stands for any."""
 FAULTS = {
     "power_cut": 5, "outage": 3, "kill": 4, "terminate": 1, "pause": 1, "block_port": 4, "cut_off": 2, "slow_disk": 2,
     "hanging_disk": 2, "full_disk": 2, "bad_bits": 3, "missing_files": 3, "wrong_clock": 2,
@@ -54,16 +59,16 @@ class Plan:
         :param fixed: fields that a test does not leave to the seed.
         """
         chance, own = random.Random(f"cluster {seed // SEEDS_PER_CLUSTER}"), random.Random(f"plan {seed}")
-        count = chance.choices((2, 3, 4, 5, 6, 7), (7, 11, 5, 1.2, 0.6, 0.3))[0]
-        hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1), k=count)
+        count, default = SHAPES[seed // SEEDS_PER_CLUSTER % len(SHAPES)]
+        hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1.5), k=count)
         fitting = [name for name, (needed, _) in REDUNDANCIES.items() if needed <= count]
-        weights = [REDUNDANCIES[name][0] ** 2 * (2 if name == "3" else 1) for name in fitting]
+        redundancies = [default or chance.choice(fitting), *chance.choices(fitting, k=chance.choice((0, 0, 1)))]
         if count < 7 and chance.random() < (0.8 if count == 2 else 0.1):
             hosts.append(WITNESS)
         plan = cls(
             seed,
             tuple(hosts),
-            tuple(dict.fromkeys(chance.choices(fitting, weights, k=chance.choice((1, 1, 2))))),
+            tuple(dict.fromkeys(redundancies)),
             faults=tuple(name for name in FAULTS if own.random() < 0.5) or ("power_cut",),
             commands=tuple(name for name in COMMANDS if own.random() < 0.6) or ("snapshot",),
             rounds=own.choice((1, 1, 2)),
