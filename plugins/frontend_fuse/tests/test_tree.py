@@ -173,6 +173,15 @@ def test_a_larger_copy_that_ends_with_a_hole(tree):
     assert (copy.size(), read(copy).rstrip(b"\0")[-3:]) == (20 * MiB, b"new")
 
 
+def test_buffered_writes_survive_the_end_of_the_mount(tree):
+    """A file that is closed without a flush stores what it has acknowledged."""
+    handle = tree.create("volume/new")
+    handle.write(memoryview(b"first"), 0)
+    handle.close()
+
+    assert read(tree.open("volume/new", os.O_RDONLY)) == b"first"
+
+
 def test_buffered_writes_survive_a_full_cluster(tree, volumes):
     """A new volume keeps what it has acknowledged when storing it fails, and the next sync stores it."""
     handle = tree.create("volume/new")

@@ -235,4 +235,7 @@ class VolumeFile(Handle):
         return size
 
     def close(self) -> None:
-        self._volume.close()
+        try:
+            self.flush()  # the kernel sends no flush for a file that is open when the mount ends
+        finally:
+            self._volume.close()

@@ -14,6 +14,7 @@ import logging
 import os
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, TypeVar
 
 import mfusepy
@@ -225,5 +226,6 @@ def run(context: OutsideContext, options: Options) -> None:
     except RuntimeError as error:
         raise ConfigError(f"{context.place} cannot be mounted") from error
     finally:
-        for handle in operations.handles.values():
-            handle.close()
+        with ExitStack() as closing:  # also after one of them has failed
+            for handle in operations.handles.values():
+                closing.callback(handle.close)
