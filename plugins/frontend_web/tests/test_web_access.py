@@ -142,12 +142,13 @@ async def test_live(site, volumes):
 
 
 async def test_limits(site, volumes, caplog):
-    """Long headers and forms are refused, and the page keeps working."""
+    """Long headers and long or invalid forms are refused, and the page keeps working."""
     async with site() as browser:
         await browser.log_in()
         assert (await browser.ask("GET", "/", X="a" * 40_000)).status == 400
         assert (await browser.post("/create", {"name": "a" * 40_000})).status == 413
         assert (await browser.post("/create", {str(number): "" for number in range(200)})).status == 400
+        assert (await browser.send(await browser.get("/create"), "/create", vid="no number")).status == 400
         assert (await browser.get("/")).status == 200
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 

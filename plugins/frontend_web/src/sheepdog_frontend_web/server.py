@@ -8,7 +8,7 @@ from typing import Final
 import anyio
 from anyio.abc import TaskStatus
 
-from sheepdog.api import FrontEnd, FrontEndContext, HttpLimits, HttpServer, SheepdogError
+from sheepdog.api import FrontEnd, FrontEndContext, HttpLimits, HttpServer, InvalidParameters, SheepdogError
 from sheepdog_frontend_web.access import Access
 from sheepdog_frontend_web.http import HTML, Receive, Refused, Reply, Request, Responder, Scope, Send, redirect
 from sheepdog_frontend_web.live import Live
@@ -84,7 +84,7 @@ class Site:
             except Refused as refused:
                 reply = self._error(refused.status, str(refused))
             except SheepdogError as error:
-                reply = self._error(503, f"{error}.")
+                reply = self._error(400 if isinstance(error, InvalidParameters) else 503, f"{error}.")
             except TimeoutError:
                 reply = self._error(503, "The cluster does not answer at the moment.")
             await responder.send(reply)
