@@ -182,6 +182,23 @@ def test_log_goes_to_the_file_and_rotates(tmp_path: Path, root_logger: logging.L
     assert re.fullmatch(r"sheep\.log\.\d{4}-\d\d-\d\d-\d\d-\d\d", old[0].name)
 
 
+def test_rotation_loses_no_log(tmp_path: Path, root_logger: logging.Logger, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second rotation in a minute keeps the first file, and a log that was moved away gets a successor."""
+    config = LogConfig(format="default", path=str(tmp_path / "sheep.log"))
+    handler = sheep_log.start(config, 7000, sheep_log.start_early(config, 7000))
+    assert handler is not None
+    monkeypatch.setattr(sheep_log.time, "strftime", lambda *_: "minute")
+    for line in ("one", "two"):
+        root_logger.info(line)
+        handler.rotate()
+    (tmp_path / "sheep.log").rename(tmp_path / "moved")
+    handler.rotate()
+    root_logger.info("three")
+
+    found = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert found == {"sheep.log.minute": "one\n", "moved": "two\n", "sheep.log": "three\n"}
+
+
 def test_log_rotates_when_it_is_large(
     tmp_path: Path, root_logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -163,13 +163,15 @@ class RotatingFile(logging.Handler):
             data = data[os.write(self._fd, data) :]
 
     def rotate(self) -> None:
-        """Renames the file, and opens a new one.
+        """Renames the file, unless this minute's name is taken or the file has been moved, and opens the log again.
 
         :raises OSError: that failed; logging continues in the old file.
         """
         self.acquire()
         try:
-            os.rename(self._path, f"{self._path}.{time.strftime('%Y-%m-%d-%H-%M')}")
+            rotated = f"{self._path}.{time.strftime('%Y-%m-%d-%H-%M')}"
+            if os.path.lexists(self._path) and not os.path.lexists(rotated):
+                os.rename(self._path, rotated)
             old, self._fd = self._fd, self._open()
             os.close(old)
         finally:
