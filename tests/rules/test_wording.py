@@ -1,4 +1,4 @@
-"""Help texts, log lines, messages, alerts and the web page use the field's terms and name the actor."""
+"""Help texts, log lines, messages, alerts, the web page, docstrings and comments use the field's terms and name the actor."""
 
 import re
 from collections.abc import Iterator
@@ -45,6 +45,24 @@ FIXED = (
     "- number of parity strips",
 )
 
+TRIPLE_QUOTES_OR_COMMENT = re.compile(r'(^ *r?)?"""(.*?)"""|(?:^ *|  )# ([^\n]*)', re.DOTALL | re.MULTILINE)
+NAMES = re.compile(r"``.*?``|:param \w+:", re.DOTALL)
+
+# The docstrings and comments below these paths have not been rewritten. Add nothing here.
+OLD_WORDING = (
+    "cli/src/sheepdog_cli/plugin_projects/",
+    "cli/src/sheepdog_cli/service.py",
+    "cli/src/sheepdog_cli/sheep/setup/",
+    "core/src/sheepdog/daemon/runtime/",
+    "core/src/sheepdog/management/",
+    "core/tests/daemon/volume_io/conftest.py",
+    "plugins/cluster_raft/tests/conftest.py",
+    "plugins/frontend_nvme/tests/",
+    "plugins/frontend_web/tests/conftest.py",
+    "tests/compat/plugins_0_1_0/",  # these stay as they were released
+    "tests/integration/guests/",
+)
+
 
 def product_files(*suffixes: str) -> list[Path]:
     """The files of the programs, without the test tools."""
@@ -57,6 +75,13 @@ def phrases(source: str) -> Iterator[tuple[int, str]]:
     for node in strings(source, asserts=False):
         if " " in node.value and not any(fixed in node.value for fixed in FIXED):
             yield node.lineno, node.value
+
+
+def explanations(source: str) -> Iterator[tuple[int, str]]:
+    """Offset and text of each docstring and comment, without the names in it."""
+    for match in TRIPLE_QUOTES_OR_COMMENT.finditer(source):
+        if text := match[3] if match[1] is None else match[2]:
+            yield match.start(), " ".join(NAMES.sub("-", text).split())
 
 
 def faults(text: str) -> list[str]:
@@ -77,6 +102,30 @@ def test_messages():
     ]
 
     assert not found, "\n".join(found)
+
+
+def test_docstrings_and_comments():
+    """The source and the tests explain themselves in the manual's terms. ``OLD_WORDING`` lists nothing needless."""
+    found, excused = [], set()
+    for top in ("core", "cli", "plugins", "tests", "benchmarks", "examples", "tools"):
+        for path in sorted((ROOT / top).rglob("*.py")):
+            source, name = path.read_text(encoding="utf-8"), str(path.relative_to(ROOT))
+            for offset, text in explanations(source):
+                for fault in faults(text):
+                    if old := [start for start in OLD_WORDING if name.startswith(start)]:
+                        excused.update(old)
+                    else:
+                        found.append(f"{name}:{len(source[: offset + 1].splitlines())}: {fault}")
+
+    assert not found, "\n".join(found)
+    assert excused == set(OLD_WORDING)
+
+
+def test_rule_sees_explanations_only():
+    """The rule reads docstrings and comments, and ignores names and other strings."""
+    source = 'def f():\n    """One ``holder``\n    goes."""\n    x = """two\n"""\n    return y  # three\n'
+
+    assert [text for _, text in explanations(source)] == ["One - goes.", "three"]
 
 
 def test_pages_and_alerts():

@@ -131,7 +131,7 @@ def test_a_dropped_record_never_returns(tmp_path, damage):
 
 
 def test_migration(tmp_path, monkeypatch):
-    """The files of release 1.2 move in steps. A crash at any point loses no checksum, and writes go on meanwhile."""
+    """The files of release 1.2 move in steps. A crash at any point loses no checksum, and writes still work."""
     root, images = tmp_path / "node", []
     with monkeypatch.context() as patch:
         patch.setattr(SavedSums, "use", lambda *_: None)

@@ -5,7 +5,7 @@ A shard has a checksum file only while it is idle (``checksums``). For the other
 complete whenever it exists, because it outlives the process and ends with the machine. A log on a disk could lose its
 end when the file system is mounted again, and would then make intact data look corrupt.
 
-A crash may roll back a change that was not durable. So until a flush has *settled* it, a block may have its former
+A crash may roll back a change that was not durable. So until it has been flushed, a block may have its former
 checksum or any later one, and the next start reads the block to find out which.
 
 Whatever fails here only leaves shards without checksums, as a power loss does.
