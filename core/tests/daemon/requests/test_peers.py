@@ -1,7 +1,7 @@
 """The connections to other nodes."""
 
 import math
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
@@ -9,6 +9,7 @@ import pytest
 from sheepdog.daemon.requests import peers
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.wire.header import Request
@@ -73,3 +74,17 @@ async def test_question_about_an_object_to_a_node_that_has_left():
     link.send(Request(Op.GET_HASH, epoch=2, oid=1 << 32), lambda one: results.append(one.result))
 
     assert (results, spawned) == ([Result.NETWORK_ERROR], [])
+
+
+async def test_retry_from_a_slow_callback_opens_one_connection(monkeypatch):
+    """The end of a failed attempt does not forget the next attempt, which a callback has started meanwhile."""
+    monkeypatch.setattr(peers, "RETRY_S", 0.0)
+    attempts = []
+    network = Mock(connect=AsyncMock(side_effect=TransportError("refused")))
+    link = peers.PeerPool(network, Batcher(), SystemClock(), attempts.append).link(NodeId.of("10.0.0.1", 7000))
+    link.send(Request(Op.GET_EPOCH), lambda _: link.send(Request(Op.GET_EPOCH), Mock()))
+    await attempts.pop()()
+
+    link.send(Request(Op.GET_EPOCH), Mock())
+
+    assert len(attempts) == 1

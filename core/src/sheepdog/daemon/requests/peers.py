@@ -196,11 +196,11 @@ class PeerLink:
             with anyio.CancelScope() as self._attempt:
                 if not self._forgotten and await self._try_addresses() and self._channel is not None:
                     return
-            self._failed_at = self._pool.clock.monotonic()
-            self._connecting = False  # first, because a callback may retry at once
-            self._lost(Response(Result.NETWORK_ERROR))
         finally:
             self._connecting, self._attempt = False, None
+        # Last, because a callback may start the next attempt at once.
+        self._failed_at = self._pool.clock.monotonic()
+        self._lost(Response(Result.NETWORK_ERROR))
 
     async def _try_addresses(self) -> bool:
         """Whether the node has accepted a connection."""
