@@ -11,6 +11,7 @@ from sheepdog.model.settings import CACHE, WRITE_BACK, Change
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.payloads import VdiRequest, pack_names
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
@@ -270,6 +271,26 @@ def test_snapshot_flushes():
         assert trio.current_time() - began < 0.5, "the nodes must not have flushed by themselves yet"
 
         assert await disk.after_outage() == [1] * OBJECTS
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_snapshot_whose_flush_fails():
+    """No snapshot is made while a replica node cannot flush. The volume stays writable, and a later snapshot works."""
+
+    async def scenario(disk):
+        await disk.write(1)
+        cache = disk.simulation.nodes[0].sheep.gateway.primary.cache
+        cache.flush = lambda done: done(Result.NO_SPACE, None)
+        variant = VdiRequest(OBJECTS * MiB, disk.vid, snapid=1).pack()
+        response = await disk.dog.attempt(Request(Op.NEW_VDI, variant=variant, body=pack_names(b"disk")))
+        assert (response.result, await disk.dog.find_volume("disk")) == (Result.NO_SPACE, disk.vid)
+        del cache.flush
+        await disk.write(2)
+        await disk.dog.snapshot("disk", disk.vid, OBJECTS * MiB)
+
+        assert await disk.after_outage() == [2] * OBJECTS
 
     run(scenario)
 

@@ -59,14 +59,17 @@ class PeerCaller(Protocol):
 class Gateway(Protocol):
     """The data path of this sheep as far as the control plane must wait for it."""
 
-    async def drain(self, vid: int) -> None:
-        """Waits for the writes to data objects of ``vid`` that are now in flight through this sheep."""
+    async def drain(self, vid: int) -> int:
+        """Waits for the writes to data objects of ``vid`` that are now in flight through this sheep.
+
+        Returns a result code. After an error, a write may still be applied.
+        """
 
     async def fence(self, vid: int) -> None:
         """Waits until each change of the volume that was sent to this sheep has ended, or can no longer arrive."""
 
-    async def flush(self, vid: int) -> None:
-        """Makes the acknowledged writes to a write-back volume durable, as far as the nodes can."""
+    async def flush(self, vid: int) -> int:
+        """Makes the acknowledged writes to a write-back volume durable. Returns a result code."""
 
 
 @dataclass(frozen=True, slots=True)

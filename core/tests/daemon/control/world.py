@@ -454,11 +454,12 @@ class Sheep:
 
     # Gateway
     async def flush(self, vid):
-        pass
+        return 0
 
     async def drain(self, vid):
         await anyio.lowlevel.checkpoint()
         self.drained.append(vid)
+        return 0
 
     # PeerCaller
     async def call(self, node, request):

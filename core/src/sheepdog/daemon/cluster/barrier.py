@@ -15,7 +15,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.transfer import BARRIER, RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
-from sheepdog.errors import ClusterUnavailable, TransportError
+from sheepdog.errors import ClusterUnavailable, RequestError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -23,6 +23,8 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 PATIENCE_S = 60.0  # a member that is silent for so long without being declared dead is not waited for
+FAILING_S = 10.0  # a failed fence or flush is repeated for so long, in which a node with a failed disk leaves the ring
+FAILING_RETRY_S = 0.5
 
 
 class Barrier:
@@ -50,6 +52,7 @@ class Barrier:
         :param drain_vid: also, writes to data objects of this volume that were under way anywhere are complete,
             and durable.
         :raises ClusterUnavailable: also, a member was silent for too long.
+        :raises RequestError: a fence or flush keeps failing; the error has its result.
         """
         if silent := await self._silent_members(drain_vid):
             what = "has not finished the volume's writes" if drain_vid else "has not confirmed the change"
@@ -60,22 +63,38 @@ class Barrier:
     async def _silent_members(self, drain_vid: int) -> list[NodeId]:
         position, silent = self._membership.position, list[NodeId]()
 
-        async def here(step: Callable[[int], Awaitable[None]]) -> None:
+        async def here(step: Callable[[int], Awaitable[int]]) -> int:
             if drain_vid and not silent:
-                with anyio.move_on_after(PATIENCE_S) as patience:
-                    await step(drain_vid)
-                if patience.cancelled_caught:
-                    silent.append(self._membership.state.me.id)
+                with anyio.move_on_after(PATIENCE_S):
+                    return await self._repeat(step, drain_vid)
+                silent.append(self._membership.state.me.id)
+            return 0
 
         async with anyio.create_task_group() as tasks:
             for node in self._membership.other_members():
                 tasks.start_soon(self._wait_for, node, position, drain_vid, silent)
             await self._membership.metadata.settle()
-            await here(self._gateway.drain)
-        await here(self._gateway.flush)
+            result = await here(self._gateway.drain)
+        result = result or await here(self._gateway.flush)
         if not self._membership.admitted:
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")
+        if result:
+            cause = "has no space left" if result == Result.NO_SPACE else f"answers with result 0x{result:02x}"
+            raise RequestError(
+                f"the volume's writes cannot be made durable, because a node {cause}; see 'dog cluster health', and "
+                "try again",
+                result=result,
+            )
         return silent
+
+    async def _repeat(self, step: Callable[[int], Awaitable[int]], vid: int) -> int:
+        """Runs the step until it succeeds or has been failing for ``FAILING_S``. Returns its last result."""
+        result = await step(vid)
+        deadline = self._clock.monotonic() + FAILING_S
+        while result and self._membership.admitted and self._clock.monotonic() < deadline:
+            await anyio.sleep(FAILING_RETRY_S)
+            result = await step(vid)
+        return result
 
     async def _wait_for(self, node: NodeId, position: int, drain_vid: int, silent: list[NodeId]) -> None:
         deadline = self._clock.monotonic() + PATIENCE_S
@@ -101,7 +120,6 @@ class Barrier:
         with anyio.move_on_after(WAIT_S):
             await self._membership.reached(request.oid)
             await self._membership.metadata.settle()
-            if request.cow_oid:
-                await self._gateway.drain(request.cow_oid)
-            return Response(Result.SUCCESS)
+            if not request.cow_oid or not await self._gateway.drain(request.cow_oid):
+                return Response(Result.SUCCESS)
         return Response(Result.AGAIN)

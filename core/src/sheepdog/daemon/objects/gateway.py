@@ -338,15 +338,20 @@ class Gateway:
 
     # ---- waiting
 
-    async def drain(self, vid: int) -> None:
-        """Waits for the changes of the volume's objects that are now in flight through this gateway."""
+    async def drain(self, vid: int) -> int:
+        """Waits for the changes of the volume's objects that are now in flight through this gateway.
+
+        Returns an error if a change of the block map may still be applied. The next call then repeats the fence.
+        """
         if oids := {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}:
             drain = _Drain(oids)
             self.drains.append(drain)
             await drain.event.wait()
         if (inode := inode_oid(vid)) in self.unanswered:
-            await result_of(self._batcher, partial(self.submit_fence, inode))
+            if result := await result_of(self._batcher, partial(self.submit_fence, inode)):
+                return result
             self.unanswered.discard(inode)
+        return 0
 
     async def fence(self, vid: int) -> None:
         """Waits until each change of the volume that was sent to this sheep has ended, or can no longer arrive."""
@@ -359,12 +364,13 @@ class Gateway:
             for oid in oids:
                 queues.enter(oid, lambda finish: finish(0), passed)
 
+        # Neither step can fail: the first ends the connections that do not answer.
         await result_of(self._batcher, self.fences.make)
         await result_of(self._batcher, pass_queues)
 
-    async def flush(self, vid: int) -> None:
+    async def flush(self, vid: int) -> int:
         """As ``submit_flush``, for a snapshot. A loss is left for the client's next flush to report."""
-        await result_of(self._batcher, partial(self.flushes.flush, vid, report=False))
+        return await result_of(self._batcher, partial(self.flushes.flush, vid, report=False))
 
     @property
     def changes_in_flight(self) -> int:
@@ -480,9 +486,14 @@ class _Submitted(Operation):
 
     def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
         if result in RETRYABLE and self._may_outlive_lease():
-            self.gateway.submit_fence(self.oid, lambda _: self._report(result, data))
+            self.gateway.submit_fence(self.oid, partial(self._report_fenced, result))
         else:
             self._report(result, data)
+
+    def _report_fenced(self, result: int, fence_result: int) -> None:
+        if fence_result and self.oid & INODE_BIT:
+            self.gateway.unanswered.add(self.oid)  # the next drain repeats the fence
+        self._report(result, None)
 
     def _may_outlive_lease(self) -> bool:
         """Whether the change needs the map lease and may have been sent. The lease can pass on once it has ended."""
