@@ -255,6 +255,15 @@ def test_daemon_takes_time_and_chance_from_services():
     assert found == []
 
 
+def test_a_full_disk_has_one_definition():
+    """Source asks ``is_full``, which also knows a full quota. It may raise or answer ENOSPC, but not look for it."""
+    looks = re.compile(r"(?:[=!]= |\bcase |(?:\bin |set\(|= )[({\[]\s*(?:errno\.\w+,\s*)*)errno\.ENOSPC")
+    sources = [path for path in files(".py") if "src" in path.parts and path != CORE / "toolkit" / "file_access.py"]
+
+    assert looks.search("if error.errno == errno.ENOSPC:")
+    assert [path for path in containing(sources, "ENOSPC") if looks.search(path.read_text(encoding="utf-8"))] == []
+
+
 # The words are put together here, so that this file does not contain them.
 FORBIDDEN = {
     "a path of somebody's machine": r"(?<![\w.])/(?:wo" + r"rk|fa" + r"rm)/",

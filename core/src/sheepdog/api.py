@@ -170,7 +170,7 @@ from sheepdog.model.sizes import format_size, volume_bytes
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
     from sheepdog.toolkit.directories import exchange_names, remove_path, sync_directory
-    from sheepdog.toolkit.file_access import check_access, inaccessible, is_inaccessible
+    from sheepdog.toolkit.file_access import check_access, inaccessible, is_full, is_inaccessible
     from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
     from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
     from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, Ticket, new_ticket
@@ -223,6 +223,7 @@ _LATE = {
     "remove_path": "sheepdog.toolkit.directories",
     "check_access": "sheepdog.toolkit.file_access",
     "inaccessible": "sheepdog.toolkit.file_access",
+    "is_full": "sheepdog.toolkit.file_access",
     "is_inaccessible": "sheepdog.toolkit.file_access",
     "filesystem_of": "sheepdog.toolkit.linux",
     "read_cached": "sheepdog.toolkit.linux",
@@ -495,6 +496,7 @@ __all__ = [
     "is_attribute",
     "is_btree",
     "is_data",
+    "is_full",
     "is_inaccessible",
     "is_inode",
     "is_ledger",

@@ -15,6 +15,7 @@ from sheepdog.daemon.storage import opening
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
 from sheepdog_cluster_raft import driver, keyring, library, voting
+from sheepdog_store_packs import databases
 
 
 class NoCipher:
@@ -73,6 +74,7 @@ def tune(plan):
     _replace(settler, "LONG_PERIOD_S", plan.period_s)
     _replace(scrub, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
+    _replace(databases, "VFS", "simulated")  # it too keeps locks and shared memory within a process
     _replace(driver, "BEATS", 4)
     _replace(voting, "HEARTBEATS", 3)
     _replace(keyring, "_fernet", lambda _, cipher=NoCipher(): cipher)  # noqa: B008  one is enough

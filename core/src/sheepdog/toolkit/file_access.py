@@ -27,6 +27,11 @@ _ADVICE = {
 }
 
 
+def is_full(error: OSError) -> bool:
+    """Whether the disk is full. A full quota counts as a full disk (since API 1.4)."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
 def is_inaccessible(error: OSError) -> bool:
     """Whether the error comes from the host, and says nothing about the file's content (since API 1.4)."""
     return error.errno in _ADVICE

@@ -7,7 +7,6 @@ is plenty of space. Only its size matters, and the original ignores it.
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import threading
@@ -17,13 +16,13 @@ from typing import TypeVar
 
 from sheepdog.errors import ConfigError, StoreDeviceError
 from sheepdog.toolkit.directories import open_or_replace
+from sheepdog.toolkit.file_access import is_full
 
 logger = logging.getLogger(__name__)
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 << 20
 PART_BYTES = 256 << 10
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 T = TypeVar("T")
 
@@ -65,7 +64,7 @@ class Reserve:
             try:
                 return write()
             except OSError as error:
-                if error.errno not in FULL or not self.give():
+                if not is_full(error) or not self.give():
                     raise
 
 
@@ -97,7 +96,7 @@ class NoteFile:
                 os.fsync(self._fd)  # after a power loss, an empty file would count as a lost one
             self._reserve.use(lambda: os.posix_fallocate(self._fd, 0, length if reserved is None else reserved))
         except OSError as error:
-            if error.errno not in FULL:
+            if not is_full(error):
                 os.close(self._fd)
                 raise ConfigError(f"cannot allocate space for {path}: {error.strerror}") from error
             logger.warning("there is no space for all of %s", path)

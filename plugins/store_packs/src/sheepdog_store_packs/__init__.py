@@ -22,6 +22,7 @@ import os
 
 from sheepdog.api import ConfigError, FileStore, Layout, ObjectStore, StoppedDisk, StoreOptions, hookimpl
 from sheepdog_store_packs.constants import PACKS
+from sheepdog_store_packs.databases import check_version
 from sheepdog_store_packs.store import PackedStore
 
 SHEEPDOG_API = (1, 3)
@@ -41,8 +42,10 @@ class _Flat(Layout):
 def sheepdog_object_store(options: StoreOptions) -> ObjectStore:
     """Opens the store on ``options.disks``.
 
-    :raises ConfigError: none of the disks is usable, or the former store has no object files to take over.
+    :raises ConfigError: SQLite is too old, none of the disks is usable, or the former store has no object files to
+        take over.
     """
+    check_version()
     files = options.former or FileStore(options, _Flat())
     if not isinstance(files, FileStore):
         raise ConfigError(f"{', '.join(options.disks)}: a disk has packs; start the sheep with --store packs")
@@ -55,4 +58,7 @@ def sheepdog_stopped_disk(path: str) -> StoppedDisk | None:
     from sheepdog_store_packs.offline import PackedDisk
 
     directory = os.path.join(path, PACKS)
-    return PackedDisk(directory) if os.path.isdir(directory) else None
+    if not os.path.isdir(directory):
+        return None
+    check_version()
+    return PackedDisk(directory)

@@ -7,7 +7,6 @@ INSIDE = BLOCK_BYTES - 1  # masks the offset within a block
 PACKS = "packs"  # the directory on each disk
 DIRECTORY_MODE = 0o770
 FILE_MODE = 0o660
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 BUSY = frozenset({errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EAGAIN, errno.EEXIST, errno.ENOMEM})
 
 

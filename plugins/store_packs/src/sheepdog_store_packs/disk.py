@@ -30,11 +30,12 @@ from sheepdog.api import (
     file_io,
     filesystem_of,
     inaccessible,
+    is_full,
     is_inaccessible,
 )
 from sheepdog_store_packs import salvage
 from sheepdog_store_packs.alarm import Alarm
-from sheepdog_store_packs.constants import DIRECTORY_MODE, FULL, PACKS
+from sheepdog_store_packs.constants import DIRECTORY_MODE, PACKS
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import FILE, Changes, Index
 from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, lock_number
@@ -149,9 +150,9 @@ class PackDisk:
             file_io.sync_directory(directory)
             file_io.sync_directory(disk.path)
         except OSError as error:
-            if error.errno in FULL and os.path.exists(path := os.path.join(directory, FILE)):
+            if is_full(error) and os.path.exists(path := os.path.join(directory, FILE)):
                 raise ConfigError(f"no space to rewrite {path}; free as much space as that file takes") from error
-            if is_inaccessible(error) and error.errno not in FULL and os.path.exists(os.path.join(directory, FILE)):
+            if is_inaccessible(error) and not is_full(error) and os.path.exists(os.path.join(directory, FILE)):
                 raise inaccessible(error, error.filename or directory) from error
             raise disk.trouble(error, f"opening {directory}") from error
         self.index = Index(disk, directory, self.alarm, durable=self.durable)

@@ -7,7 +7,6 @@ wait for a commit.
 
 from __future__ import annotations
 
-import errno
 import heapq
 import os
 import sqlite3
@@ -28,10 +27,10 @@ from sheepdog.api import (
     StoreDamaged,
     StoreDeviceError,
     StoreError,
-    remove_path,
 )
 from sheepdog_store_packs import records
 from sheepdog_store_packs.alarm import Alarm
+from sheepdog_store_packs.databases import full_as_oserror, open_database
 from sheepdog_store_packs.inspection import ERRORS, Inspection
 from sheepdog_store_packs.layout import LIVE, Name, Row
 from sheepdog_store_packs.records import NAME, ROW, Pack, Slot, State, columns, name_of, numbers_record
@@ -40,13 +39,14 @@ T = TypeVar("T")
 Columns: TypeAlias = tuple[int, int, int, int]  # as ``records.columns`` returns them
 
 FILE = "index.db"
-LOG, SHARED_MEMORY = "-wal", "-shm"  # SQLite's files beside it
+LOG, SHARED_MEMORY = "-wal", "-shm"  # suffixes of SQLite's files; only earlier releases made the second
 ROWS_AT_ONCE = 64  # of one statement
 PAGE_ROWS = 4096  # of one query in a long listing
 
 _UPDATE = ", ".join(f"{field} = excluded.{field}" for field in (*Row._fields, "checksum"))
 _NAMED = f"(VALUES {{}}) CROSS JOIN shards ON ({NAME}) = (column1, column2, column3, column4)"
-_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
+_IOERR_CORRUPTFS = sqlite3.SQLITE_IOERR | 33 << 8  # Python has a name for it only with SQLite 3.34 or later
+_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, _IOERR_CORRUPTFS)
 
 
 class Changes(NamedTuple):
@@ -79,17 +79,15 @@ class Index:
         self._closed = False
         with self._errors():
             self._writer, self._reader, self._inspector = self.reserve.use(lambda: self._open(durable))
-            # SQLite has mapped this file, so the process would die of SIGBUS if another program truncated it.
-            remove_path(self._path + SHARED_MEMORY)
         self._signature = signature_of(self._path)
 
     def _open(self, durable: bool) -> list[sqlite3.Connection]:
-        with ExitStack() as opened, full_as_oserror():
+        with ExitStack() as opened, full_as_oserror(self._path):
             connections = []
             for _ in range(3):
-                one = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=512)
+                one = open_database(self._path)
                 opened.callback(one.close)
-                one.execute("PRAGMA user_version").fetchall()  # opens the log and the shared memory
+                one.execute("PRAGMA user_version").fetchall()  # opens the log
                 connections.append(one)
             connections[0].execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             connections[0].execute("PRAGMA wal_checkpoint").fetchall()
@@ -361,12 +359,12 @@ class Index:
 
     def flush(self) -> None:
         """Makes the commits so far survive a power loss, even if the index is not durable."""
-        with self._changing(), full_as_oserror():
+        with self._changing(), full_as_oserror(self._path):
             self._writer.execute("PRAGMA wal_checkpoint").fetchall()
 
     def thaw(self) -> None:
         """Unfreezes all families."""
-        with self._changing(), full_as_oserror():
+        with self._changing(), full_as_oserror(self._path):
             self._writer.execute("DELETE FROM frozen")
 
     @contextmanager
@@ -381,7 +379,7 @@ class Index:
     def _commit(self, changes: Changes) -> None:
         shards, slots, due, packs, state = changes
         try:
-            with full_as_oserror():
+            with full_as_oserror(self._path):
                 self._writer.execute("BEGIN")
                 self._write(
                     f"INSERT INTO shards VALUES {{}} ON CONFLICT ({NAME}) DO UPDATE SET {_UPDATE}",
@@ -428,14 +426,3 @@ def signature_of(database: str) -> list[tuple[int, int, int]]:
 
 def _among(families: Collection[int]) -> str:
     return f"WHERE family IN ({','.join('?' * len(families))})"
-
-
-@contextmanager
-def full_as_oserror() -> Iterator[None]:
-    """Turns SQLite's error for a full disk into ENOSPC."""
-    try:
-        yield
-    except sqlite3.OperationalError as error:
-        if getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
-        raise

@@ -9,13 +9,13 @@ import os
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import cache
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 from sheepdog_store_packs import records
 from sheepdog_store_packs.constants import INSIDE
+from sheepdog_store_packs.databases import open_database
 from sheepdog_store_packs.layout import Name, Row
 from sheepdog_store_packs.records import FORMAT_WITHOUT_CHECKSUMS, NAME, ROW, Pack, Slot, State
 from sheepdog_store_packs.stamps import STAMP_BYTES, pack_numbers, pack_path, read_stamp
@@ -36,8 +36,18 @@ FROM (SELECT family, sum(checksum) AS found FROM shards GROUP BY family) AS sums
 
 def connect(path: str, *, with_log: bool = True) -> sqlite3.Connection:
     """A connection that neither changes the database nor its write-ahead log."""
-    uri = f"file:{quote(os.fsencode(path))}?{'mode=ro' if with_log else 'immutable=1'}"
-    return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+    if not with_log:
+        return open_database(path, "immutable=1")
+    with ExitStack() as opened:
+        reader = opened.enter_context(closing(open_database(path, "mode=ro")))
+        # A reader alone would map the file -shm, so a writer takes the lock for this process first (see ``databases``).
+        # The writer closes while the reader has the log open. Otherwise it would checkpoint the log and delete it.
+        with closing(open_database(path, "mode=rw", timeout_s=0)) as writer:
+            with suppress(*ERRORS):
+                writer.execute("PRAGMA user_version").fetchall()
+            reader.executescript("PRAGMA writable_schema = ON; PRAGMA user_version")
+        opened.pop_all()
+    return reader
 
 
 class Untrusted(NamedTuple):

@@ -20,7 +20,8 @@ from itertools import count
 
 from sheepdog.api import ConfigError, is_inaccessible, remove_path, sync_directory
 from sheepdog_store_packs import inspection, records
-from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY, full_as_oserror
+from sheepdog_store_packs.databases import full_as_oserror, open_database
+from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY
 from sheepdog_store_packs.inspection import ERRORS, Inspection
 from sheepdog_store_packs.layout import Layout, lock_number
 from sheepdog_store_packs.records import FORMAT, Pack, Slot, State
@@ -95,7 +96,7 @@ def _inspected(path: str, *, with_log: bool = True) -> Iterator[Inspection | Non
 def _raising_for_the_host(path: str) -> Iterator[None]:
     """Raises OSError for a full disk, a foreign lock, or a lack of memory or descriptors, which are no damage."""
     try:
-        with full_as_oserror():
+        with full_as_oserror(path):
             yield
     except sqlite3.OperationalError as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
@@ -212,7 +213,7 @@ def _write(directory: str, source: Inspection | None) -> bool | None:
     path = os.path.join(directory, _UNFINISHED)
     remove_path(path)
     try:
-        with full_as_oserror(), closing(sqlite3.connect(path, isolation_level=None)) as target:
+        with full_as_oserror(path), closing(open_database(path)) as target:
             target.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {records.SCHEMA}")
             state, lost = (_first_state(directory), False) if source is None else _copy(directory, source, target)
             target.execute("UPDATE state SET end = ?, commits = ?, checksum = ?", records.numbers_record(*state))

@@ -23,7 +23,8 @@ from typing import TypeVar
 
 from sheepdog.api import Disk, Reserve, StoreBusy, file_io, remove_path
 from sheepdog_store_packs.constants import BUSY, FILE_MODE
-from sheepdog_store_packs.index import LOG, SHARED_MEMORY, full_as_oserror, signature_of
+from sheepdog_store_packs.databases import full_as_oserror, open_database
+from sheepdog_store_packs.index import LOG, SHARED_MEMORY, signature_of
 from sheepdog_store_packs.inspection import ERRORS
 from sheepdog_store_packs.records import is_intact, numbers_record
 
@@ -102,8 +103,8 @@ class SumRecords:
     def _open(self, *, create: bool) -> None:
         for suffix in ("", LOG, SHARED_MEMORY) if create else (SHARED_MEMORY,):
             remove_path(self._path + suffix)
-        with ExitStack() as opened, full_as_oserror():
-            connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+        with ExitStack() as opened, full_as_oserror(self._path):
+            connection = open_database(self._path)
             opened.callback(connection.close)
             if create:
                 file_io.sync_directory(self._directory)  # an old log must never meet the new database
@@ -113,7 +114,6 @@ class SumRecords:
                 f"PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA wal_autocheckpoint = {LOG_PAGES};"
                 f"PRAGMA journal_size_limit = {2 * LOG_PAGES << 12}; PRAGMA wal_checkpoint"
             )
-            remove_path(self._path + SHARED_MEMORY)  # as in ``index``
             file_io.sync_directory(self._directory)
             self._log_fd = os.open(self._path + LOG, os.O_RDONLY)
             opened.pop_all()
@@ -157,7 +157,7 @@ class SumRecords:
 
         def attempt() -> T:
             assert connection is not None
-            with full_as_oserror():
+            with full_as_oserror(self._path):
                 return work(connection)
 
         with self._lock:

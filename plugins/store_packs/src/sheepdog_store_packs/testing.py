@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
-from contextlib import closing
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from sheepdog_store_packs import files, index, records, stamps, sums
 from sheepdog_store_packs.constants import PACKS
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
+
+_LOG_HEADER_BYTES = 32
 
 
 class PackedShard(NamedTuple):
@@ -62,13 +67,38 @@ class PackedShard(NamedTuple):
             connection.execute(f"DELETE FROM shards WHERE ({records.NAME}) = (?, ?, ?, ?)", records.columns(self.name))
 
 
+@contextmanager
+def _copy_of(database: Path) -> Iterator[Path]:
+    """A running node has locked its database, so a reader needs a copy.
+
+    A checkpoint during the copy changes only pages that the log has too. So the copy is consistent unless the log was
+    restarted meanwhile, which changes its header.
+    """
+
+    def read_log(length: int = -1) -> bytes:
+        with suppress(FileNotFoundError), open(f"{database}{index.LOG}", "rb") as file:
+            return file.read(length)
+        return b""
+
+    with tempfile.TemporaryDirectory(prefix="sheepdog-index-") as temporary:
+        copy = Path(temporary, database.name)
+        while True:
+            header = read_log(_LOG_HEADER_BYTES)
+            shutil.copyfile(database, copy)
+            Path(f"{copy}{index.LOG}").write_bytes(read_log())
+            if read_log(_LOG_HEADER_BYTES) == header:
+                break
+        yield copy
+
+
 def packed_shards(disk: Path) -> list[PackedShard]:
     """All versions in the index of a disk. A running sheep may have more in its log; see ``SheepCluster.packed``."""
     directory = disk / PACKS
     try:
-        with closing(sqlite3.connect(f"{(directory / index.FILE).as_uri()}?mode=ro", uri=True)) as connection:
+        with _copy_of(directory / index.FILE) as copy, closing(sqlite3.connect(copy)) as connection:
+            connection.execute("PRAGMA synchronous = OFF")
             rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
-    except sqlite3.DatabaseError:
+    except (OSError, sqlite3.DatabaseError):
         return []  # there is no index, or it is just being created or wiped
     return [
         PackedShard(directory, Name(high << 32 | low, shard, epoch), Layout.of(Row(*row)))

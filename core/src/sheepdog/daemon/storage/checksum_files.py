@@ -43,6 +43,7 @@ from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zer
 from sheepdog.daemon.storage.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of, version_named
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.reserve import Reserve
 
 logger = logging.getLogger(__name__)
@@ -61,7 +62,6 @@ _MAGIC = b"SDSUMS1\n"
 _HEAD = Struct("<8sQQqQQ")
 _CHECK = Struct("<Q")  # of the head and the sums
 _BUSY = frozenset({errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EAGAIN, errno.ENOMEM})
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})  # file systems that copy on write need space for a removal
 
 
 class Saved(NamedTuple):
@@ -450,7 +450,7 @@ def _trouble(error: OSError, what: str) -> StoreError:
     text = f"{what}: {error.strerror}"
     if error.errno in _BUSY:
         return StoreBusy(text)
-    return StoreFull(text) if error.errno in _FULL else StoreDeviceError(text)
+    return StoreFull(text) if is_full(error) else StoreDeviceError(text)
 
 
 def _check(head: bytes, body: memoryview) -> int:

@@ -22,6 +22,7 @@ from sheepdog.contracts.store import REPLICA, DiskInfo, ShardKey, Usage
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import DiskRing
+from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore import io
 
 logger = logging.getLogger(__name__)
@@ -44,7 +45,6 @@ _KEPT = frozenset({"lost+found", LABEL_FILE})  # they belong to the file system 
 _NAME = re.compile(r"([0-9a-f]{16})(?:_(0|[1-9][0-9]*))?(?:\.(0|[1-9][0-9]*))?", re.ASCII)
 _NO_OIDS = frozenset({0, (1 << 64) - 1})
 BUSY = frozenset({errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EAGAIN, errno.EEXIST, errno.ENOMEM})
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 def file_name(key: ShardKey) -> str:
@@ -123,7 +123,7 @@ class Disk:
         except OSError as error:
             if error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise StoreError(f"multi-disk support need xattr feature for path: {self.path}") from error
-            if error.errno not in _FULL:  # a full disk still supports attributes
+            if not is_full(error):  # a full disk still supports attributes
                 raise StoreError(f"cannot use {self.path}: {error.strerror}") from error
 
     # ---- identity and errors
@@ -159,7 +159,7 @@ class Disk:
 
     def trouble(self, error: OSError, what: str) -> StoreError:
         """Converts an ``OSError`` to the contract's error. The caller decides what a missing file means."""
-        if error.errno in _FULL:
+        if is_full(error):
             return StoreFull(f"no space on {self.path} for {what}")
         if error.errno in BUSY:
             return StoreBusy(f"{what} on {self.path}: {error.strerror}")

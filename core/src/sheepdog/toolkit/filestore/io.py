@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from sheepdog.toolkit import directories, linux
+from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore.open_files import IN_C, native
 
 BLOCK_BYTES = 4096
@@ -30,7 +31,6 @@ _ZERO_COARSE = bytes(_COARSE_BYTES)
 _KEEP_SIZE, _PUNCH_HOLE = 0x01, 0x02  # linux/falloc.h
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
 _NO_CLONE = _UNSUPPORTED | {errno.EXDEV, errno.ENOTTY, errno.EPERM, errno.ETXTBSY}
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 # The store calls these through this module, like its other primitives, so that a test can watch them all.
 sync_directory = directories.sync_directory
@@ -340,7 +340,7 @@ def _copy_inside(source: int, target: int, begin: int, end: int) -> int:
         try:
             count = linux.copy_range(source, target, begin, end - begin)
         except OSError as error:
-            if error.errno in _FULL:
+            if is_full(error):
                 raise
             break  # unsupported, or an I/O error; the buffered copy finds out which file has it
         if count == 0:

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.errors import StoreBusy
+from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.digest import forget_digest
 from sheepdog.toolkit.filestore.disk import SPARE, STALE, TEMPORARY, Disk
@@ -38,7 +39,6 @@ FILE_MODE = 0o660
 BYTES_MAX = 64 << 20  # for each disk: the limit for free spares, and separately for all others
 RESTING_MAX = 8
 ROOM_BYTES = 1 << 30  # no spare is created on a disk with less free space
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 @dataclass(slots=True, eq=False)
@@ -148,7 +148,7 @@ class Spares:
         except OSError as error:
             if spare is not None:
                 _unlink([spare])
-            if error.errno in _FULL:
+            if is_full(error):
                 return None
             if error.errno == errno.ENOENT:  # the spare was removed
                 disk.check()
