@@ -32,6 +32,8 @@ from pysyncobj.tcp_server import SERVER_STATE, TcpServer
 from pysyncobj.transport import TCPTransport
 from pysyncobj.utility import TcpUtility, UtilityException
 
+from sheepdog_cluster_raft.names import HostAddress
+
 __all__ = [
     "FAIL_REASON",
     "Entry",
@@ -301,8 +303,24 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
         return super()._SyncObj__getEntries(fromIDx, count, maxSizeBytes)
 
 
+class _ResolvedNode(TCPNode):  # type: ignore[misc]  # the library is not typed
+    """Equals the library's node with that address, but its ``ip`` does not wait for a name server."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__(address)
+        self.host_address = HostAddress(self.host, lambda: TCPNode(address).ip)  # the library caches its answers
+
+    @property
+    def ip(self) -> str | None:
+        return self.host_address.get()
+
+
 class LibraryTransport(TCPTransport):  # type: ignore[misc]  # the library is not typed
     """The library's connections between servers."""
+
+    def __init__(self, syncObj: Any, selfNode: Any, otherNodes: Any) -> None:
+        self.resolved_nodes: dict[str, _ResolvedNode] = {}  # by address
+        super().__init__(syncObj, selfNode, otherNodes)
 
     @property
     def term(self) -> int:
@@ -382,6 +400,16 @@ class LibraryTransport(TCPTransport):  # type: ignore[misc]  # the library is no
 
     def _onIncomingMessageReceived(self, conn: Any, message: Any) -> None:
         self.receive_from_stranger(conn, message)
+
+    def _connectIfNecessarySingle(self, node: Any) -> bool:
+        connection = self._connections.get(node)
+        if connection is not None and connection.state == CONNECTION_STATE.DISCONNECTED and self._shouldConnect(node):
+            if node.address not in self.resolved_nodes:
+                self.resolved_nodes[node.address] = _ResolvedNode(node.address)
+            node = self.resolved_nodes[node.address]
+            if node.ip is None:
+                return False
+        return bool(super()._connectIfNecessarySingle(node))
 
 
 def check_reads(connection: Any, acceptable: Callable[[bytes], bool]) -> None:
