@@ -7,9 +7,11 @@ until one has reached it. Every seed on the way must pass.
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from .product import limits
 from .product.plan import DATA_DISK, PLAIN, REDUNDANCIES, TWO_DISKS, TWO_NODES, WITNESS, Plan
 from .product.runner import CHECKOUT, Runner
 
@@ -95,6 +97,17 @@ def test_every_hunt_has_every_shape():
 
     for first in (0, 44, 14596311200012):
         assert wanted <= {feature for seed in range(first, first + 80) for feature in Plan.draw(seed).features}
+
+
+def test_the_only_current_replica_is_not_damaged():
+    """If the only voter is cut off, it drops the other host. Damage then must wait, but errors are not excused."""
+    hosts = [SimpleNamespace(name=name, layout=PLAIN) for name in ("h0", "h1")]
+    world = SimpleNamespace(plan=Plan.draw(0, redundancies=("2",)), hosts=hosts, members=lambda: hosts, voters=1)
+    world.exposed, world.damaged, world.bystanders = {"h0"}, set(), limits.bystanders(world, hosts[0], "cut_off")
+
+    assert not limits.may_expose(world, {"h0"}, damage=True)
+    assert not limits.excuses_errors(world)
+    assert not limits.bystanders(world, hosts[1], "cut_off")
 
 
 @pytest.mark.slow

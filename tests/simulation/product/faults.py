@@ -24,10 +24,12 @@ class Faults:
         world, names = self.world, self.world.plan.faults
         for name in self.random.choices(names, [FAULTS[name] for name in names], k=10):
             host = self.random.choice([host for host in world.hosts if not host.removed])
-            fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE)
+            others = limits.bystanders(world, host, name)
+            fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE, others=others)
             if fits and limits.may_inject(world, name):
                 if name not in HARMLESS:
                     world.exposed.add(host.name)
+                    world.bystanders |= others
                 if name in DAMAGE:
                     world.damaged.add(host.name)
                 world.count("fault", name)

@@ -8,6 +8,8 @@ What no release can promise:
 
 * With more exposed hosts than the redundancy tolerates, guests may get errors until those hosts are back. An outage of
   all hosts at once exposes none.
+* If the network separates two hosts, the cluster may drop the one without the fault, and the other then has the only
+  current replica. That excuses no error, but such a *bystander* counts as exposed when damage is drawn with it.
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
 * At most one host has damaged Raft files, and never the only voter.
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
@@ -26,19 +28,33 @@ drawn without limit); io_uring and splicing; disks that return errors; write-bac
 
 from sheepdog.daemon.recovery.recovery import ROOM_RETRY_S
 
+from .plan import WITNESS
+
 REPAIR_BY_BLOCK = False
 DURABLE_CHECKSUMS = False
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 
 
-def may_expose(world, hosts, *, damage):
-    """Whether a fault on these hosts may be drawn now."""
+def bystanders(world, host, fault):
+    """The hosts that the cluster may drop instead of this one.
+
+    It never drops its only voter, and of two storage hosts that cannot reach each other's port it may drop either.
+    """
+    storing = {one.name for one in world.members() if one.layout != WITNESS}
+    only_voter = world.voters == 1 and host is world.hosts[0]
+    is_pair = len(storing) == 2 and host.name in storing
+    applies = (fault == "cut_off" and only_voter) or (fault == "block_port" and (only_voter or is_pair))
+    return storing - {host.name} if applies else set()
+
+
+def may_expose(world, hosts, *, damage, others=frozenset()):
+    """Whether a fault on these hosts may be drawn now. ``others`` are its bystanders."""
     exposed = len(world.exposed | hosts)
     if len(world.damaged | (hosts if damage else set())) > world.plan.tolerance:
         return False
     if damage or (world.damaged and not REPAIR_BY_BLOCK):
-        return exposed <= world.plan.tolerance
+        return len(world.exposed | hosts | world.bystanders | others) <= world.plan.tolerance
     return exposed <= world.plan.tolerance or world.reckless
 
 

@@ -130,7 +130,7 @@ class Scenario:
 
         world.until(is_healthy, lambda: f"a healthy cluster: {problems}", pause_s=0.2)
         world.note("healthy")
-        world.exposed = set(world.damaged)
+        world.exposed, world.bystanders = set(world.damaged), set()
         for history, moment in moments:
             history.settle(moment)
 

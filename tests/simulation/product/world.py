@@ -15,7 +15,7 @@ class World:
         self.numbers = itertools.count(1)
         self.hosts, self.volumes, self.snapshots = [], [], []
         self.voters = 1
-        self.exposed, self.damaged = set(), set()  # names of hosts, see ``limits``
+        self.exposed, self.bystanders, self.damaged = set(), set(), set()  # names of hosts, see ``limits``
         self.leaving = set()  # the hosts that the operator is removing
         self.command_began = Waiters()
         self.status_changed = Waiters()  # of any node
