@@ -1,4 +1,4 @@
-"""Help texts, log lines, messages, alerts, the web page, docstrings and comments use the field's terms and name the actor."""
+"""Messages, help texts, alerts, the web page, docstrings and comments use the field's terms and name the actor."""
 
 import re
 from collections.abc import Iterator
