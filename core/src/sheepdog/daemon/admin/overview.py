@@ -166,7 +166,7 @@ class ClusterOverview(Overview):
                 facts.unread = await self._unread() if facts.gone else ()
             except TimeoutError:
                 members, facts = await self._ask(nodes)  # the quorum may have been lost meanwhile
-                facts.census = VOLUMES_STALL if state.serving else None
+                facts.census = VOLUMES_STALL if serving(facts.members) else None
             else:
                 facts.speed = self._speed(members)
                 facts.census = await self._censuses.take(fresh=False) if worth_counting(members) else None
