@@ -60,7 +60,6 @@ OLD_WORDING = (
     "plugins/frontend_nvme/tests/",
     "plugins/frontend_web/tests/conftest.py",
     "tests/compat/plugins_0_1_0/",  # these stay as they were released
-    "tests/integration/guests/",
 )
 
 

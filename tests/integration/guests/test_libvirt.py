@@ -66,7 +66,7 @@ class Host:
         return (self.directory / "libvirtd.log").read_text(errors="replace")[-2000:]
 
     def run(self, *words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        """Somebody on this host types it."""
+        """Runs the command as an operator of this host does."""
         words = (*self._as, *words)
         environment = {**self.environment, "LIBVIRT_DEFAULT_URI": self.uri}
         done = subprocess.run(

@@ -26,7 +26,7 @@ DISK_BYTES = IMAGE_BYTES + SLOTS * MiB
 
 @pytest.fixture(scope="module")
 def booted(tmp_path_factory):
-    """(disk, state) of a guest that has booted: each test lets it go on from there."""
+    """(disk, state) of a guest that has booted: each test resumes it from there."""
     if find_qemu() is None or shutil.which("qemu-img") is None:
         missing_service("no qemu here (Debian: apt-get install qemu-system-x86 qemu-utils)")
     directory = tmp_path_factory.mktemp("boot")

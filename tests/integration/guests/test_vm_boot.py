@@ -90,7 +90,7 @@ def resized(machine, size):
 
 @pytest.mark.processes
 def test_vm_survives_a_dead_sheep(boot_image, secret, sheep_cluster, tmp_path):
-    """Booted from a volume by NBD, the guest goes on working when one of three sheep is killed, and nothing is lost."""
+    """Booted from a volume by NBD, the guest keeps working when one of three sheep is killed, and nothing is lost."""
     qemu_img = shutil.which("qemu-img")
     if qemu_img is None:
         missing_service("no qemu-img here (Debian: apt-get install qemu-utils)")
