@@ -181,6 +181,7 @@ def test_restarts_in_the_middle_of_writes(cluster, tmp_path):
         ["qemu-io", "--image-opts", f"driver=raw,file.driver=nbd,{server},file.export=busy,file.reconnect-delay=60"],
         stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT,
     ) as guest:  # fmt: skip
+        fcntl.fcntl(guest.stdin, fcntl.F_SETPIPE_SZ, 4096)  # or thousands of writes are queued at the end
         ended = threading.Event()
 
         def restart():
