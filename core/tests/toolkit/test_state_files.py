@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.toolkit.state_files import ATTRIBUTE, fault_of, protect, read_state_file, remove_copy, write_state_file
 
 OLD, NEW = b'{"generation": 1}', b'{"generation": 2}'
@@ -85,3 +86,15 @@ def test_a_wrong_bit_counts_as_damage_without_a_copy(base):
 
     with pytest.raises(OSError, match="damaged"):
         read_state_file(str(base), "identity")
+
+
+def test_a_wrong_version_in_the_config_counts_as_damage(base):
+    """With a wrong bit in its version, the config would pass for that of another release."""
+    write_state_file(str(base), "config", DiskConfig(flags=ClusterFlag.THIN).pack())
+    os.truncate(base / "copies/config", 0)
+    content = bytearray((base / "config").read_bytes())
+    content[31] ^= 8
+    (base / "config").write_bytes(content)
+
+    with pytest.raises(OSError, match=r"damaged.*delete it"):
+        read_state_file(str(base), "config")

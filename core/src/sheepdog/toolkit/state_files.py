@@ -102,6 +102,11 @@ def _parses(name: str, data: bytes) -> bool:
     return bool(data)
 
 
+def _would_mislead(name: str, data: bytes) -> bool:
+    """Whether the file's reader would miss the damage. It takes a malformed config for that of another release."""
+    return bool(data) if name == "config" else _parses(name, data)
+
+
 def _choose(base: str, name: str) -> tuple[bytes | None, str]:
     """The content to use and, if it comes from the copy, what is wrong with the file."""
     serial, copy = _read_copy(base, name)  # first, because a writer replaces it last
@@ -114,7 +119,7 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
         if serial and not is_inaccessible(error):  # the copy is not flushed, and may be older
             return copy, f"cannot be read ({error.strerror})"
         raise
-    if not serial and seal and not _serial(seal, data) and _parses(name, data) and _has_copies(base):
+    if not serial and seal and not _serial(seal, data) and _would_mislead(name, data) and _has_copies(base):
         raise OSError(errno.EBADMSG, "it is damaged, and has no intact copy; delete it to start without it")
     if not serial or data == copy:
         return data, ""
