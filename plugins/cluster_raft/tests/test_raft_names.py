@@ -13,7 +13,7 @@ from sheepdog_cluster_raft.library import LibraryTransport, TCPNode
 
 
 def test_slow_name_server(monkeypatch):
-    """Ticks go on during a lookup and start no second one. The server connects when the answer has come."""
+    """Ticks continue during a lookup and start no second one. The server connects when the answer has come."""
     may_answer, askers = threading.Event(), []
 
     def getaddrinfo(*_):

@@ -11,6 +11,8 @@ import traceback
 from multiprocessing import Pipe
 from pathlib import Path
 
+from sheepdog.toolkit.linux import memory_file
+
 LOOK_S, LOOKS = 1.0, 30  # a child is blocked if it has not woken up during so many looks
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.PyDLL(None)
@@ -29,7 +31,7 @@ class Child:
 
     def __init__(self, prepare, answer):
         (questions, self._questions), (self._answers, answers) = Pipe(duplex=False), Pipe(duplex=False)
-        self._stack = os.memfd_create("stack")
+        self._stack = memory_file("stack")
         self._pid = _libc.fork()  # the hooks of ``os.fork`` would repair threads and locks that are simulated
         if not self._pid:
             try:
