@@ -188,6 +188,26 @@ def test_bounded(machine):
     assert machine.store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1499
 
 
+def test_batch_that_is_larger_than_a_file(tmp_path):
+    """The batch would fill both files, and then wait for the first, which is not emptied before the batch is made."""
+    machine = Machine(str(tmp_path), size=MiB // 2)
+    keys = [ShardKey(data_oid(7, number), 1) for number in range(12)]
+    changes, results = [], []
+    for count, key in enumerate(keys, start=1):
+        record = Record(PRIMARY | count, 5, 9, key, ((0, b"a" * 60_000),), HOLDERS)
+        machine.put(key, b"a" * 60_000)
+        changes.append(StripChange(record, 1, ((0, b"b" * 60_000),)))
+    writer = threading.Thread(target=lambda: results.extend(machine.store.log.write_strips(changes)), daemon=True)
+
+    writer.start()
+    writer.join(60)
+
+    assert results == [None] * len(keys)
+    machine.crash()
+    assert {machine.get(key) for key in keys} == {b"b" * 60_000}
+    machine.log.finish()
+
+
 def test_much_that_is_under_way(machine):
     """If the undo records of incomplete changes exceed a file, the next file grows, so all can be rolled back.
 

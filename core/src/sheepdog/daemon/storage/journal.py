@@ -190,11 +190,20 @@ class Journal:
             if self._full is not None:
                 self._news.notify_all()
 
+    def takes_together(self, changes: Sequence[StripChange]) -> bool:
+        """Whether one ``add_strips`` may get all these changes.
+
+        Their entries must fit into the half of a file that ``_carry`` leaves free. Otherwise they could fill both
+        files, and their commit would wait for the first, which is not emptied until the changes are made.
+        """
+        length = sum(entry_bytes(one.record.size_bytes + one.size_bytes + _META_BYTES) for one in changes)
+        return length <= self.entry_bytes_max // 2
+
     def add_strips(self, changes: Sequence[StripChange], redos: Sequence[bool]) -> list[int]:
         """Adds undo entries for erasure-coded shards, and returns their numbers, or 0 for a change without one.
 
         With ``redo``, an entry also has the new data. The caller calls ``applied`` when it has made the changes. The
-        entries are consecutive, so that their commit never waits for the caller's own changes.
+        entries are consecutive, so their commit never waits for the caller's own changes (see ``takes_together``).
         """
         numbers = []
         with self._lock:

@@ -150,6 +150,8 @@ class StripLog:
         """
         assert len({change.record.key for change in changes}) == len(changes), "a batch has one change for a shard"
         journal = self._journal
+        if (half := len(changes) // 2) and not journal.takes_together(changes):
+            return self.write_strips(changes[:half]) + self.write_strips(changes[half:])
         self._flush_past(change.record.key for change in changes)
         redos = [change.staged is not None or self._redo(change) for change in changes]
         for change, redo in zip(changes, redos, strict=True):
