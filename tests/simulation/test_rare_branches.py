@@ -5,10 +5,11 @@ from contextlib import nullcontext
 import pytest
 import trio
 
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.attempts import Operation
-from sheepdog.daemon.recovery.fetch import Finder
+from sheepdog.daemon.recovery.fetch import Finder, Found
+from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.settle import Mender
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
@@ -17,7 +18,9 @@ from sheepdog.model.inode import map_offset
 from sheepdog.testing.simulation import SimulationFailed
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 
+from .managing import api
 from .operations import run
 from .outages import POLICY_2_1
 from .reaching import reaching
@@ -171,3 +174,27 @@ def test_holder_that_missed_a_change(monkeypatch):
         assert await one.guest.read(one.oid, 0, 512) in (FIRST, OLD)
 
     run(scenario, setup="classic")
+
+
+def test_lost_object_of_a_deleted_volume(monkeypatch):
+    """Nodes that have lost data cannot rule out that an object exists. That matters only while a volume may use it."""
+
+    async def doubtful(*_, **__):
+        return Found(doubtful=True)
+
+    async def scenario(simulation):
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20)
+        dog = simulation.client("dog")
+        kept, deleted = [data_oid(await dog.create_volume(name, 1 << 20), 0) for name in ("kept", "deleted")]
+        await api(simulation, 0).delete_volume("deleted")
+        await simulation.settled()
+        missing = simulation.nodes[0].sheep.recovery.missing
+        monkeypatch.setattr(Finder, "find", doubtful)
+
+        with reaching(Missing, "_not_found", lambda _, key, found: key.oid == deleted and found.doubtful):
+            assert [await missing.fetched(oid, REPLICA) for oid in (kept, deleted)] == [Result.EIO, Result.NO_OBJ]
+
+        assert list(missing.in_vain) == [ShardKey(kept)]
+
+    run(scenario)

@@ -250,7 +250,7 @@ class Missing:
         return await self._keep.store(key, content, size, sparse=sparse, vouched=found.vouched)
 
     def _not_found(self, key: ShardKey, found: Found) -> int:
-        if not found.doubtful:
+        if not found.doubtful or self._wanted.heirless(key.oid):
             return Result.NO_OBJ
         if key not in self.in_vain:
             why = "its remaining data is corrupt" if found.corrupt else "the nodes that may have it are absent"
