@@ -19,7 +19,7 @@ from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.errors import SheepdogError, TransportError
+from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
@@ -562,6 +562,26 @@ async def test_corrupt_source_in_recovery(scene):
     await made.recovered()
     await scene.scrub()
     assert scene.stored(0, lost) == good
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("recovering", [True, False])
+async def test_repair_is_retried_after_the_recovery(scene, monkeypatch, recovering):
+    """A new replica node may not have fetched the only intact replica yet. In a clean epoch, a retry is useless."""
+    plane, key = scene.plane(0), ShardKey(scene.world.object_on(0, 1, 2, copies=3))
+    progress, epoch = plane.recovery.standing.progress, plane.state.epoch
+    monkeypatch.setattr(plane.repairs, "compare", AsyncMock(side_effect=[Outcome(1, 0, True), Outcome(1, 1, False)]))
+    progress.gathered = epoch - recovering
+    plane.scrubber.found(ShardCorrupt(*key, "a bad bit"))
+    await until(lambda: plane.scrubber.status()["unrepairable"])
+
+    plane.scrubber.tick()
+    assert not plane.shards.in_repair(key)
+    progress.gathered = epoch
+    plane.scrubber.tick()
+
+    assert plane.shards.in_repair(key) == recovering
+    await until(lambda: bool(plane.scrubber.status()["unrepairable"]) != recovering)
 
 
 @pytest.mark.anyio

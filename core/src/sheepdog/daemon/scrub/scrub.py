@@ -122,6 +122,7 @@ class Scrubber:
         self._saved_at = 0.0
         self._debt_s = 0.0
         self._ring = self._state.ring
+        self._awaits_recovery = False  # a repair has failed while a node may still have been fetching an intact shard
         if self._shards is not None:
             self._shards.corrupt = self.found
             self._shards.in_repair = self._queue.__contains__
@@ -132,10 +133,16 @@ class Scrubber:
         """Retries the unrepairable shards after a membership change, because a new member may have intact ones."""
         if self._state.ring is not self._ring:
             self._ring = self._state.ring
-            for oid, index, reason in self._notes.state.unrepairable:
-                self._queue[ShardKey(oid, index)] = reason
-            if self._queue:
-                self._queued.set()
+            self._retry_unrepairable()
+
+    def _retry_unrepairable(self) -> None:
+        for oid, index, reason in self._notes.state.unrepairable:
+            self._queue[ShardKey(oid, index)] = reason
+        if self._queue:
+            self._queued.set()
+
+    def _is_epoch_clean(self) -> bool:
+        return self._recovery.standing.progress.gathered == self._state.epoch
 
     def _suspects(self, keys: Collection[ShardKey]) -> set[ShardKey]:
         """See ``Shards.suspects``. A full list of unrepairable shards does not name all of them."""
@@ -246,9 +253,12 @@ class Scrubber:
         return max(1.0, self._due - now)
 
     def tick(self) -> None:
-        """Starts the next step of a reclaim. A timer calls it, so the disks rest between two steps."""
+        """Starts due retries, and the next step of a reclaim. A timer calls it, so the disks rest between steps."""
         if self._shards is None:
             return
+        if self._awaits_recovery and self._is_epoch_clean():
+            self._awaits_recovery = False
+            self._retry_unrepairable()
         store = self._shards.store
         if store.checksums is not None and store.checksums.crowded:
             self._crowded.set()
@@ -508,6 +518,7 @@ class Scrubber:
 
     async def _compare(self, key: ShardKey, reason: str) -> bool:
         """Has the object's shards compared and repaired. Returns False if that has to be retried."""
+        was_clean = self._is_epoch_clean()
         try:
             outcome = await self._repairs.compare(key.oid)
         except StoreDeviceError as error:
@@ -524,6 +535,7 @@ class Scrubber:
         elif not outcome.undecided:  # the comparison for another node may have repaired it
             state.repaired += 1
         if outcome.undecided:
+            self._awaits_recovery |= not was_clean
             if self._listed(key) is None:
                 logger.error("oid=%016x cannot be repaired: no intact replica is known (%s)", key.oid, reason)
                 if len(state.unrepairable) < LIST_MAX:
