@@ -373,7 +373,7 @@ class Status:
     def __init__(self, inode):
         self.st_mode, self.st_size, self.st_nlink = inode.kind | modes.S_IRWXU, inode.size, inode.links
         self.st_dev, self.st_ino = inode.system.device, inode.number
-        self.st_mtime_ns = self.st_ctime_ns = inode.time_ns
+        self.st_atime_ns = self.st_mtime_ns = self.st_ctime_ns = inode.time_ns
         self.st_mtime, self.st_blocks = inode.time_ns / 1e9, inode.allocated.bit_count() * (PAGE // 512)
 
 
@@ -400,7 +400,7 @@ def _ignored(target, *_, **__):
 
 
 @call
-def getxattr(target, name):
+def getxattr(target, name, *, follow_symlinks=True):
     try:
         return find(target).attributes[name]
     except KeyError:
@@ -408,7 +408,7 @@ def getxattr(target, name):
 
 
 @call
-def setxattr(target, name, value):
+def setxattr(target, name, value, *, follow_symlinks=True):
     inode = find(target)
     inode.system.before_change()
     inode.set_attributes({**inode.attributes, name: bytes(value)})
@@ -422,7 +422,7 @@ def removexattr(target, name):
 
 
 @call
-def listxattr(target):
+def listxattr(target, *, follow_symlinks=True):
     return list(find(target).attributes)
 
 
