@@ -257,6 +257,17 @@ def test_snapshot_lost(tmp_path, damage):
         opened(tmp_path)
 
 
+def test_bad_bit_in_the_voters_of_a_snapshot(tmp_path):
+    """It does not pass for the snapshot of an older release, which has no voters."""
+    snapshot(tmp_path, 4)
+    content = bytearray((tmp_path / "snapshot").read_bytes())
+    content[-1] ^= 1
+    (tmp_path / "snapshot").write_bytes(content)
+
+    with pytest.raises(JournalDamaged, match="damaged list of voters"):
+        DurableJournal(tmp_path, ME)
+
+
 @pytest.mark.parametrize("name", ["journal", "snapshot"])
 def test_an_unreadable_file_is_damage(tmp_path, name):
     """It does not pass by itself as a full disk does, so the sheep must say what to do."""

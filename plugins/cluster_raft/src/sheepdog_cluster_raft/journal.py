@@ -277,10 +277,13 @@ class DurableJournal(Journal):
             if self._entries and self._entries[0][1] != 1:
                 raise JournalDamaged(f"{self._path} begins at entry {self._entries[0][1]}, but its snapshot is missing")
             return
-        self.snapshot = without_padding(_read(self._snapshot))
+        self.snapshot = without_padding(data := _read(self._snapshot))
         (before, last, *_), voters = unpack_snapshot(self.snapshot, str(self._snapshot))
         if voters is not None:
             self.lists.first = voters
+        elif data[len(self.snapshot) :].strip(b"\0"):
+            # With the initial list in its place, the cluster's first voter would lead a second group by itself.
+            raise JournalDamaged(f"{self._snapshot} has a damaged list of voters")
         at = before[1] - self._entries[0][1] if self._entries else 0
         if self._entries and at < 0:
             raise JournalDamaged(f"{self._snapshot} ends at entry {last[1]}, before the log begins")
