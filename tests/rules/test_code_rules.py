@@ -490,4 +490,4 @@ def test_placement_is_computed_in_one_place():
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("holders", "holders_from")
     ]
 
-    assert not found, "use Placing.nodes_of, or Placement.holders_in in the daemon"
+    assert not found, "use Placing.nodes_of, or Placement.replica_nodes_in in the daemon"

@@ -81,7 +81,7 @@ class Clone:
         return [owner >> LEVEL_SHIFT for owner in self.device.map.owners]
 
     def nodes(self, owner, index):
-        return self.guest.sheep.gateway.placer.placement(data_oid(owner, index)).holders
+        return self.guest.sheep.gateway.placer.placement(data_oid(owner, index)).replica_nodes
 
     def overlays(self):
         return {key.oid for key in stored_keys(self.simulation) if is_overlay(key.oid)}

@@ -110,8 +110,8 @@ def test_a_node_refuses(obstacle, tear):
         elif obstacle == "change":
             assert other.gateway.primary.queues.join(oid, None)
         elif obstacle == "mark":
-            other.gateway.primary.unsettled.oids[oid] = None
-            other.gateway.primary.unsettled.hopeless.add(oid)
+            other.gateway.primary.divergent.oids[oid] = None
+            other.gateway.primary.divergent.hopeless.add(oid)
         before, link = simulation.copies_of(oid, 3), guest.sheep.gateway.peers.link(other.state.me.id)
         late = ShardChange(Op.CREATE_AND_WRITE_PEER, oid, 0, b"l" * BLOCK, 3, only_new=True)
 
@@ -169,7 +169,7 @@ def test_the_resync_of_an_interrupted_creation(policy):
         digest, before = store.digest(key), stats.rx_bytes
         store.remove(key)
 
-        node.sheep.unsettled.oids[oid] = None
+        node.sheep.divergent.oids[oid] = None
         await simulation.idle()
 
         assert store.digest(key) == digest and stats.rx_bytes - before < 2 * BLOCK

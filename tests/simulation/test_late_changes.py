@@ -179,7 +179,7 @@ async def all_read(simulation, offset):
 )
 @pytest.mark.parametrize(
     ("length", "owner", "name"),
-    [(MiB, References, "_write_map"), (BLOCK, _Discard, "_look")],
+    [(MiB, References, "_write_map"), (BLOCK, _Discard, "_check_blank")],
     ids=["a whole object", "the rest of an object"],
 )
 def test_discard_that_frees_its_object_late(monkeypatch, delay, length, owner, name, successor):

@@ -31,7 +31,7 @@ def test_only_who_was_away_asks_what_was_gathered(monkeypatch: pytest.MonkeyPatc
 
     async def scenario(simulation: Simulation) -> None:
         def gathered() -> list[int]:
-            return [node.sheep.recovery.standing.progress.gathered for node in simulation.nodes if node.sheep]
+            return [node.sheep.recovery.shared.progress.clean_epoch for node in simulation.nodes if node.sheep]
 
         await simulation.start(SHEEP)
         await simulation.format(copies=3)

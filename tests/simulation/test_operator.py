@@ -15,7 +15,7 @@ from collections import Counter
 import pytest
 
 from sheepdog.daemon.admin.hosts.survey import Surveyor
-from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
 from sheepdog.daemon.recovery.lister import Lister
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.model import health
@@ -77,7 +77,7 @@ def forget_shared_objects(monkeypatch):
 
 def keep_failed_writes_secret(monkeypatch):
     """Only the primary knows that a write has failed."""
-    monkeypatch.setattr(Settler, "_spread", lambda settler, oid, done: done())
+    monkeypatch.setattr(ResyncScheduler, "_spread", lambda resync_scheduler, oid, done: done())
 
 
 def trust_the_nodes(monkeypatch):

@@ -10,7 +10,7 @@ from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.attempts import Operation
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
 from sheepdog.model.ids import data_oid, inode_oid
@@ -148,7 +148,7 @@ def test_lease_is_returned_after_its_writes(monkeypatch, planted):
 
 def test_holder_that_missed_a_change(monkeypatch):
     """It is back before the object is rebuilt, with a shard that does not fit the others. The rebuild leaves it out."""
-    mend, returned = Mender._mend_strips, trio.Event()
+    mend, returned = Resyncer._restore_shards, trio.Event()
 
     async def mend_late(*arguments, **options):
         await returned.wait()
@@ -157,7 +157,7 @@ def test_holder_that_missed_a_change(monkeypatch):
     async def scenario(simulation):
         one = await OneObject().make(simulation, POLICY_2_1)
         primary, victim, _ = one.holders
-        monkeypatch.setattr(Mender, "_mend_strips", mend_late)
+        monkeypatch.setattr(Resyncer, "_restore_shards", mend_late)
         simulation.network.isolate(victim.host, [node.host for node in simulation.nodes])
         await one.give_up_write()
         await victim.kill()

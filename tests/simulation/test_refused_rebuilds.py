@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.wire.results import Result
 
@@ -14,17 +14,17 @@ from .outages import POLICY_2_1
 @pytest.mark.parametrize("result", slow_except(sorted(RETRYABLE), Result.WAIT_FOR_JOIN), ids=lambda one: one.name)
 def test_rebuild_after_a_passing_error(monkeypatch, result):
     """A node that has lost touch with the cluster for a moment refuses a request. The rebuild is repeated."""
-    refused, settle = set(), Mender._settle
+    refused, settle = set(), Resyncer._resync
 
-    async def refuse_once(mender, oid):
+    async def refuse_once(resyncer, oid):
         if oid in refused:
-            return await settle(mender, oid)
+            return await settle(resyncer, oid)
         refused.add(oid)
         return result
 
     async def scenario(simulation):
         site = await Site(simulation).build(hosts=4, policy=POLICY_2_1, objects=4)
-        monkeypatch.setattr(Mender, "_settle", refuse_once)
+        monkeypatch.setattr(Resyncer, "_resync", refuse_once)
         await site.down(0)
         await simulation.settled()
 

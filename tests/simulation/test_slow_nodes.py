@@ -80,7 +80,7 @@ def test_a_replica_that_may_differ_is_not_read():
         set_disk_time(site.nodes[1], SLOW_S)
         assert await read_for(site, client, 20) < SLOW_S / 2
         for number in (0, 2, 3):
-            site.nodes[number].sheep.unsettled.be_cautious(())
+            site.nodes[number].sheep.divergent.be_cautious(())
 
         assert await read_for(site, client, 0) > SLOW_S
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery import aside
+from sheepdog.daemon.recovery import stale_marker
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.model.ids import vid_of
@@ -41,7 +41,7 @@ async def join(simulation):
 @pytest.mark.usefixtures("late_fetches")
 def test_shards_that_are_being_written_when_a_node_joins(monkeypatch):
     """Their node meets each of them twice, as a busy shard and in a later part of its list, and hands them over."""
-    monkeypatch.setattr(aside, "AT_ONCE", 1)
+    monkeypatch.setattr(stale_marker, "AT_ONCE", 1)
 
     async def scenario(simulation):
         disk = await Disk().make(simulation, zones=(0,), copies=1)
@@ -77,7 +77,7 @@ def test_node_that_dies_after_a_volume_got_fewer_replicas(monkeypatch):
     async def scenario(simulation):
         disk = await Disk().make(simulation)
         vdis, vid = simulation.nodes[0].sheep.control.vdis, vid_of(disk.oids[0])
-        monkeypatch.setattr(simulation.nodes[2].sheep.recovery._aside, "retire", lambda _: trio.sleep_forever())
+        monkeypatch.setattr(simulation.nodes[2].sheep.recovery._marker, "retire", lambda _: trio.sleep_forever())
         await vdis.alter_copies(vid, 2, 0)
         await trio.sleep(1)
         await disk.write(disk.oids, b"y")
@@ -111,7 +111,7 @@ def test_making_room_keeps_objects_that_no_map_names_yet():
 
 def stall_checks(monkeypatch, node, after=0):
     """The present process of the node finishes only so many more checks of its store against new rings."""
-    its, left, returning = node.sheep.recovery._aside, iter(range(after)), node.sheep.recovery._returning
+    its, left, returning = node.sheep.recovery._marker, iter(range(after)), node.sheep.recovery._returning
     retire = its.retire
 
     async def slow(last_valid):
@@ -198,7 +198,7 @@ def test_check_is_noted_before_the_gate_opens(monkeypatch):
         await members(simulation, 3)
         assert sheep.primary.shards.gate(ShardKey(moved[0]))
         await simulation.until(lambda: not sheep.primary.shards.gate(ShardKey(moved[0])), "the first check")
-        assert sheep.recovery.standing.notes._saved.retired == sheep.state.epoch - 1
+        assert sheep.recovery.shared.notes._saved.retired == sheep.state.epoch - 1
 
     simulate(1, scenario, setup="init")
 
@@ -206,17 +206,19 @@ def test_check_is_noted_before_the_gate_opens(monkeypatch):
 @pytest.mark.slow
 def test_all_nodes_die_before_returned_ones_have_checked_their_stores(monkeypatch):
     """What these have written since their return is not taken for older than their absence."""
-    check = aside.Aside.check
+    check = stale_marker.StaleMarker.check
 
     async def scenario(simulation):
         disk = await Disk().make(simulation, zones=(0, 1, 2, 3, 4), copies=2, objects=24)
         own = [oid for oid in disk.oids if simulation.copies_of(oid, 2).keys() == {3, 4}]
         assert own
         await away(simulation, 3, 4)
-        others = [node.sheep.recovery._aside for node in simulation.running()]
+        others = [node.sheep.recovery._marker for node in simulation.running()]
         with monkeypatch.context() as patch:
             patch.setattr(
-                aside.Aside, "check", lambda its, *x: check(its, *x) if its in others else trio.sleep_forever()
+                stale_marker.StaleMarker,
+                "check",
+                lambda its, *x: check(its, *x) if its in others else trio.sleep_forever(),
             )
             for number in (3, 4):
                 await simulation.restart(number)

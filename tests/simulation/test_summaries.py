@@ -12,13 +12,13 @@ import trio
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery import batches, change_record, unchanged
-from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.serve import VersionServer
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid, inode_oid, is_data
@@ -238,7 +238,7 @@ def test_interrupted_write(gateway):
 @pytest.mark.parametrize("gateway", [0, 2], ids=["on the others", "on the node that dies"])
 def test_planted_neglect_of_unfinished_writes(monkeypatch, gateway):
     """The test notices nodes that count only the changes of the absence itself."""
-    monkeypatch.setattr(Unsettled, "recent", lambda _: set())
+    monkeypatch.setattr(DivergentObjects, "recent", lambda _: set())
     monkeypatch.setattr(Notes, "recall", lambda _: [])
     with pytest.raises(SimulationFailed, match="differs"):
         simulate(1, interrupted_write(gateway), setup="init")
@@ -287,7 +287,7 @@ async def sparse_writes(simulation, nodes):
 @pytest.fixture
 def short_memory(monkeypatch):
     """Recent writes are forgotten soon, so that they do not hide a gap in the record."""
-    monkeypatch.setattr("sheepdog.daemon.objects.settler.LONG_PERIOD_S", 0.3)
+    monkeypatch.setattr("sheepdog.daemon.objects.resync_scheduler.LONG_PERIOD_S", 0.3)
 
 
 @pytest.mark.slow
@@ -334,7 +334,7 @@ def test_replicas_that_were_handed_back(monkeypatch, planted):
         await disk.check()
 
     if planted:
-        monkeypatch.setattr(Aside, "_keeps_all", lambda aside, rings: aside._checked is not None)
+        monkeypatch.setattr(StaleMarker, "_keeps_all", lambda aside, rings: aside._checked is not None)
     with pytest.raises(SimulationFailed, match=r"differs|outdated") if planted else nullcontext():
         simulate(1, scenario, setup="init")
 

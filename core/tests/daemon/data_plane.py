@@ -63,14 +63,14 @@ class Plane:
             self.state, shards, self.placer, self.peers, executor, clock, self.batcher, spawn, lambda: self.gateway,
             ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch), notes=notes,
         )  # fmt: skip
-        self.unsettled = self.recovery.standing.unsettled
-        self.server = Server(self.dispatcher, self.batcher, self.unsettled.abandon, None)
+        self.divergent = self.recovery.shared.divergent
+        self.server = Server(self.dispatcher, self.batcher, self.divergent.abandon, None)
         self.path = path = DataPath(
-            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
+            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.divergent, self.stats, clock,
             notes, start=start, logs=tuple,
         )  # fmt: skip
         self.gateway, self.primary, self.fences = path.gateway, path.primary, path.fences
-        self.settler, self.objects = path.settler, path.objects
+        self.resync_scheduler, self.objects = path.resync_scheduler, path.objects
         self.references = self.gateway.changes.references
         self.references._drop_first = lambda: True
         self.server.gone.append(self.fences.closed)

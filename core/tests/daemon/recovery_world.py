@@ -104,7 +104,7 @@ class World:
         for member in self.members:
             plane = self.sheep[member]
             plane.recovery._started = False
-            plane.recovery.standing.notes.progress.ctime = plane.state.ctime
+            plane.recovery.shared.notes.progress.ctime = plane.state.ctime
             plane.recovery.membership_changed(plane.state.ring, False)
 
     async def recovered(self, limit_s=15):

@@ -9,7 +9,7 @@ import xxhash
 
 from sheepdog import plugins
 from sheepdog.daemon import process
-from sheepdog.daemon.objects import settler
+from sheepdog.daemon.objects import resync_scheduler
 from sheepdog.daemon.scrub import scrub
 from sheepdog.daemon.storage import opening
 from sheepdog.toolkit import huge_pages
@@ -71,7 +71,7 @@ def prepare():
 def tune(plan):
     _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
-    _replace(settler, "LONG_PERIOD_S", plan.period_s)
+    _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
     _replace(scrub, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
     _replace(databases, "VFS", "simulated")  # it too keeps locks and shared memory within a process

@@ -31,7 +31,7 @@ from sheepdog_cli.dog.snapshot_names import splits
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_snapshot
 
 if TYPE_CHECKING:
-    from sheepdog.daemon.recovery.offline.volumes import Gathered, Piece, Volume
+    from sheepdog.daemon.recovery.offline.volumes import OfflineVolumes, Piece, Volume
     from sheepdog.daemon.storage.offline.node import StoppedNode
 
 app = Typer(name="store")
@@ -47,13 +47,13 @@ def _open(paths: Sequence[str]) -> list[StoppedNode]:
         return [StoppedNode(path, read_stopped_disk) for path in paths]
 
 
-def _gather(paths: Sequence[str]) -> Gathered:
+def _gather(paths: Sequence[str]) -> OfflineVolumes:
     from sheepdog import plugins
-    from sheepdog.daemon.recovery.offline.volumes import Gathered
+    from sheepdog.daemon.recovery.offline.volumes import OfflineVolumes
 
     nodes = _open(paths)
     with reporting(SheepdogError, code=EXIT_USAGE):
-        gathered = Gathered(nodes, plugins.installed_redundancies())
+        gathered = OfflineVolumes(nodes, plugins.installed_redundancies())
     problems = [problem for source in gathered.ages.sources for problem in source.node.problems]
     for line in problems + gathered.ages.remarks:
         complain(inert(line))
@@ -179,7 +179,7 @@ def export_store(
         fail(f"{target} has the newest data that they hold; add the directories of further hosts, if any")
 
 
-def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:
+def _find(gathered: OfflineVolumes, name: str, snapshot: Selector) -> Volume:
     from sheepdog.daemon.recovery.offline.volumes import present_one
 
     volumes = gathered.volumes()[0]

@@ -1,8 +1,8 @@
 """One sheep, put together: its parts are made here and handed to the parts that need them.
 
 Parts that need each other form cycles. In most of them, the later part registers with the earlier one: as a listener,
-as ``Membership.guard`` or ``Membership.metadata``, or as a hook of ``Shards`` or ``Unsettled``. In the others, the
-earlier part gets a lambda that reaches the later one, and must not call it in its constructor.
+as ``Membership.guard`` or ``Membership.metadata``, or as a hook of ``Shards`` or ``DivergentObjects``. In the others,
+the earlier part gets a lambda that reaches the later one, and must not call it in its constructor.
 
 Everything nondeterministic is an argument, which is how a simulation runs many sheep in one process. The real one is
 started by ``process.py``.
@@ -199,7 +199,7 @@ class Sheep:
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
             ask=lambda node, question: self.control.censuses.ask(node, question),
         )  # fmt: skip
-        self.unsettled = self.recovery.standing.unsettled
+        self.divergent = self.recovery.shared.divergent
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
         self.backend: LocalBackend = LocalBackend(
@@ -210,14 +210,14 @@ class Sheep:
             named_classes=config.disk_classes, open_packs=parts.open_packs,
         )  # fmt: skip
         self.data_path = path = DataPath(
-            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
+            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.divergent, self.stats, clock,
             parts.notes, start=int(clock.time()) & 0xFFFFFFFF,
             logs=lambda: (connection.applied for connection in self.server.connections),
         )  # fmt: skip
         self.gateway: Gateway = path.gateway
         self.primary, self.fences, self.objects = path.primary, path.fences, path.objects
         inodes = Inodes(self.gateway.submit_read, self._settle_encryption)
-        self.server: Server = Server(self.dispatcher, self.batcher, self.unsettled.abandon, inodes)
+        self.server: Server = Server(self.dispatcher, self.batcher, self.divergent.abandon, inodes)
         self.server.gone.append(self.fences.closed)
         repairs = Repairs(
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.batcher, self.dispatcher,
@@ -357,7 +357,7 @@ class Sheep:
             "limited": {name: astuple(one) for name, one in self.throttles.waits().items() if one.delayed},
             "unreachable": [node.text for node in sorted(self.connectivity.unreachable)],
             "stuck_s": max(waits),
-            "divergent": len(self.unsettled.oids) + scrub["repairing"],
+            "divergent": len(self.divergent.oids) + scrub["repairing"],
             "damaged": len(scrub["unrepairable"]),
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),

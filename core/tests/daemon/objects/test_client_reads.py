@@ -100,7 +100,7 @@ async def test_counted_by_volume(make_store, served):
         plane.stats.loads = Loads(plane.clock.monotonic, lambda vid: f"{vid:x}".encode())
         await ask(plane, [(OID, 0, BLOCK), (OID, 0, 100_000), (OID, 512, 512)])
 
-        _, found = plane.stats.loads.look()
+        _, found = plane.stats.loads.snapshot()
         assert sum(served) == HEADER_BYTES
         assert sum(found[f"{VID:x}".encode()]["read"].durations.counts) == 3
         assert found[f"{VID:x}".encode()]["read"].bytes == BLOCK + 100_000 + 512
@@ -143,8 +143,8 @@ def hold(plane):
 
 
 def doubt(plane):
-    plane.unsettled.oids[OID] = None
-    plane.settler._asked.add(OID)  # the resync does not end before the read comes
+    plane.divergent.oids[OID] = None
+    plane.resync_scheduler._asked.add(OID)  # the resync does not end before the read comes
 
 
 def close_gate(plane):

@@ -82,7 +82,7 @@ async def test_written_and_counted(make_store):
         assert short
         assert [bytes(await plane.objects.read(OID, 5000, 4)) for plane in sheep] == [b"data"] * 3
         assert (stats.gateway.by_opcode[Op.WRITE_OBJ], stats.gateway.rx_bytes) == (1, 4)
-        assert stats.loads.look()[1][b"volume"]["write"].bytes == 4
+        assert stats.loads.snapshot()[1][b"volume"]["write"].bytes == 4
 
 
 async def test_large_writes_in_huge_pages(make_store, monkeypatch):

@@ -280,7 +280,7 @@ async def test_strips(make_summed, shift):
 
         assert peak < 24 * MiB
         assert served(sheep, COPY_SHARD) == 2
-        holders = sheep[0].placer.placement(target).holders
+        holders = sheep[0].placer.placement(target).replica_nodes
         for index in range(3):
             plane = next(plane for plane in sheep if plane.node.id == holders[index])
             strip = ShardKey(target, index)
@@ -295,7 +295,7 @@ async def repaired(sheep, oid):
     primary = next(plane for plane in sheep if plane.placer.placement(oid).here)
     results = []
     with primary.batcher:
-        primary.primary.settle(oid, results.append)
+        primary.primary.resync_here(oid, results.append)
     with anyio.fail_after(10):
         while not results:
             await anyio.sleep(0.005)

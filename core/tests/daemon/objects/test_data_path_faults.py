@@ -12,9 +12,9 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.objects.divergent import LOG_MAX, DivergentObjects
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.primary import PlainChange
-from sheepdog.daemon.objects.unsettled import LOG_MAX, Unsettled
 from sheepdog.daemon.requests import connection, retries
 from sheepdog.daemon.requests.client import Client
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
@@ -86,7 +86,7 @@ def answer_lost(original, connection, request):
 
 
 @pytest.mark.parametrize(
-    ("results", "outcome", "divergent"),
+    ("results", "outcome", "is_marked"),
     [
         ([0, 0], 0, False),
         ([Result.NO_OBJ, Result.NO_OBJ], Result.NO_OBJ, False),
@@ -96,62 +96,62 @@ def answer_lost(original, connection, request):
         ([0, Result.NO_OBJ, Result.NETWORK_ERROR, Result.NO_SPACE], Result.NO_SPACE, True),
     ],
 )
-def test_one_result_of_many(results, outcome, divergent):
+def test_one_result_of_many(results, outcome, is_marked):
     """In any order. Unless all nodes made the change or all lack the object, the replicas may differ."""
     for order in permutations(results):
-        unsettled, ended = Unsettled(), []
-        fan = FanOut(SimpleNamespace(epoch=1), unsettled, OID, len(order), ended.append)
+        divergent, ended = DivergentObjects(), []
+        fan = FanOut(SimpleNamespace(epoch=1), divergent, OID, len(order), ended.append)
         for result in order:
             fan.stored(result)
 
-        assert (ended, OID in unsettled.oids) == ([outcome], divergent)
+        assert (ended, OID in divergent.oids) == ([outcome], is_marked)
         with pytest.raises(AssertionError, match="more results"):
             fan.stored(0)
 
 
 def test_holders_remember_until_it_is_settled():
     """The low-water mark stays below an incomplete change, because the primary may die before the resync."""
-    unsettled = Unsettled()
-    first, second, third = (unsettled.begin(oid) for oid in (1, 2, 3))
-    unsettled.end(first, True)
-    unsettled.end(second, False)
-    unsettled.end(third, True)
-    assert unsettled.low_water == second
+    divergent = DivergentObjects()
+    first, second, third = (divergent.begin(oid) for oid in (1, 2, 3))
+    divergent.end(first, True)
+    divergent.end(second, False)
+    divergent.end(third, True)
+    assert divergent.low_water == second
 
     log = deque()
-    unsettled.applied(log, second, 2, unsettled.low_water)
-    unsettled.applied(log, 0, 0, unsettled.low_water)
+    divergent.applied(log, second, 2, divergent.low_water)
+    divergent.applied(log, 0, 0, divergent.low_water)
     assert list(log) == [(second, 2)]
 
-    unsettled.settled(2)
-    unsettled.applied(log, 0, 0, unsettled.low_water)
-    assert unsettled.low_water == third + 1 and not log
+    divergent.resynced(2)
+    divergent.applied(log, 0, 0, divergent.low_water)
+    assert divergent.low_water == third + 1 and not log
 
 
 def test_memory_of_applied_changes_is_bounded():
     """A replica node marks the changes that overflow its log, so they are resynced and not forgotten."""
-    unsettled = Unsettled()
+    divergent = DivergentObjects()
     log = deque()
     for number in range(1, LOG_MAX + 11):
-        unsettled.applied(log, number, 1000 + number, 1)
+        divergent.applied(log, number, 1000 + number, 1)
 
     assert len(log) == LOG_MAX
-    assert list(unsettled.oids) == [1000 + number for number in range(1, 11)]
+    assert list(divergent.oids) == [1000 + number for number in range(1, 11)]
 
 
 def test_low_water_across_the_wrap():
     """Sequence numbers wrap after the largest one, and older ones still compare as older."""
-    unsettled = Unsettled()
-    unsettled._next = unsettled.low_water = 0xFFFFFFFE
-    numbers = [unsettled.begin(oid) for oid in (1, 2, 3)]
+    divergent = DivergentObjects()
+    divergent._next = divergent.low_water = 0xFFFFFFFE
+    numbers = [divergent.begin(oid) for oid in (1, 2, 3)]
     assert numbers == [0xFFFFFFFE, 0xFFFFFFFF, 1]
 
     log = deque()
     for number, oid in zip(numbers, (1, 2, 3), strict=True):
-        unsettled.applied(log, number, oid, unsettled.low_water)
-    unsettled.end(numbers[0], True)
-    unsettled.end(numbers[1], True)
-    unsettled.applied(log, 0, 0, unsettled.low_water)
+        divergent.applied(log, number, oid, divergent.low_water)
+    divergent.end(numbers[0], True)
+    divergent.end(numbers[1], True)
+    divergent.applied(log, 0, 0, divergent.low_water)
 
     assert list(log) == [(1, 3)]
 

@@ -232,7 +232,7 @@ async def test_failed_clearing_of_the_entry(make_store, monkeypatch, refusing):
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await make_object(sheep, b"x" * 4096)
         placement = sheep[0].placer.placement(INODE)
-        plane = next(plane for plane in sheep if plane.node.id == placement.holders[refusing])
+        plane = next(plane for plane in sheep if plane.node.id == placement.replica_nodes[refusing])
         plane.placer.placement(INODE).writes_well = False
         monkeypatch.setattr(plane.gateway.shards, "try_write", lambda *_: Result.NO_SPACE)
 

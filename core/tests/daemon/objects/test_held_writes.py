@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.replica import Replica
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.wire.results import Result
 
 from ..data_plane import random_bytes
@@ -86,7 +86,7 @@ async def test_a_holder_lacks_the_object(make_store):
         expected = await _write_meanwhile(w, _Interrupted(w.sheep[2]), oid, w.sheep[1].gateway)
 
         assert digest(w.content(2, oid)) == digest(w.content(1, oid)) == digest(expected)
-        assert not any(w.sheep[member].unsettled.oids for member in (1, 2))
+        assert not any(w.sheep[member].divergent.oids for member in (1, 2))
 
 
 @pytest.mark.anyio
@@ -117,7 +117,7 @@ class _Scene:
             may_find=lambda _: True, has_no_room=lambda _: False, fetch=lambda _, __, done: self.fetches.append(done)
         )
         shards = SimpleNamespace(write=self.store, try_write=lambda *_: None)
-        self.replica = Replica(self.state, shards, None, Unsettled(), recovery)
+        self.replica = Replica(self.state, shards, None, DivergentObjects(), recovery)
         self.write(1)
         self.write(2)
 
@@ -131,7 +131,7 @@ class _Scene:
     def write(self, offset):
         batch = [(offset, KEY, offset, b"x", offset, 1)]
         self.replica.write(
-            self.connection, batch, lambda _, result, __: self.answers.append(result), lent=True, cached=False
+            self.connection, batch, lambda _, result, __: self.answers.append(result), borrowed=True, cached=False
         )
 
 

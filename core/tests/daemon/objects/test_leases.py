@@ -163,8 +163,8 @@ async def test_other_changes(make_store, change):
                 await other.objects.remove(OID)
             else:
                 with primary.batcher:
-                    primary.unsettled.oids[OID] = None
-                while primary.unsettled.oids:
+                    primary.divergent.oids[OID] = None
+                while primary.divergent.oids:
                     await anyio.sleep(0.01)
 
         assert OID not in gateway.gateway.leases.held
@@ -262,12 +262,12 @@ async def test_complete_is_told_when_changes_pause(make_store):
         await write(gateway, client, 0, b"first")
         with gateway.batcher:
             gateway.primary.tick()
-            gateway.unsettled.end(gateway.unsettled.begin(OID), complete=True)
-            other = gateway.unsettled.begin(OID)
+            gateway.divergent.end(gateway.divergent.begin(OID), complete=True)
+            other = gateway.divergent.begin(OID)
             gateway.gateway.submit_write(OID, 0, b"next", lambda *_: None, client=client)
             gateway.gateway._start_batch()
-            gateway.unsettled.end(other, complete=True)
+            gateway.divergent.end(other, complete=True)
             gateway.primary.tick()
 
-            assert link.told == other < gateway.unsettled.low_water
-        await until(lambda: link.told == gateway.unsettled.low_water == other + 2, "the holder to hear of all")
+            assert link.told == other < gateway.divergent.low_water
+        await until(lambda: link.told == gateway.divergent.low_water == other + 2, "the holder to hear of all")

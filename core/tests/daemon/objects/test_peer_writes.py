@@ -402,8 +402,8 @@ async def test_lone_write_that_is_refused_here(make_store, monkeypatch):
         monkeypatch.setattr(guest.plane.store, "try_write", full)
 
         assert await guest.write(0, b"data") == Result.NO_SPACE
-        assert OID in guest.plane.unsettled.oids
-        await until(lambda: not guest.plane.unsettled.oids, "the object to be settled")
+        assert OID in guest.plane.divergent.oids
+        await until(lambda: not guest.plane.divergent.oids, "the object to be settled")
         for _ in range(3):
             assert await guest.write(0, b"data") == Result.NO_SPACE
         assert copies(sheep) == [bytes(4 << 20)] * 3
@@ -423,4 +423,4 @@ async def test_lone_write_to_what_is_missing(make_store, how):
         if how == "lost here":
             assert [copy[:8] for copy in copies(sheep)] == [b"datamore"] * 3
         else:
-            assert not guest.plane.unsettled.oids
+            assert not guest.plane.divergent.oids

@@ -10,7 +10,7 @@ import pytest
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import leases
-from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
 from sheepdog.daemon.objects.striped_undo import BORROWED
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.peers import LOST, PeerLink
@@ -32,7 +32,7 @@ PRIMARY, HOLDER, PARITY, STRANGER = range(4)
 @pytest.fixture(autouse=True)
 def _nobody_settles(monkeypatch):
     """Turns off the requests for resyncs, which would soon repair what these tests look for."""
-    monkeypatch.setattr(Settler, "tick", lambda settler, now: None)
+    monkeypatch.setattr(ResyncScheduler, "tick", lambda resync_scheduler, now: None)
 
 
 class Scene:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.striped import StripeWrite, _Segments, pieces_of
-from sheepdog.daemon.objects.striped_undo import StripUndo
+from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.daemon.schemes import scheme_for
 from sheepdog.errors import ConfigError
 from sheepdog.model.ids import attribute_oid, data_oid, vmstate_oid
@@ -239,7 +239,7 @@ async def test_partial_write_that_dies_half_way(policy, reached, unit):
 
 async def test_without_records_the_neighbour_is_lost(monkeypatch):
     """Without a rollback, the test above would see garbage in a block that no client wrote."""
-    monkeypatch.setattr(StripUndo, "resolve", lambda self, oid, need, done: done(0))
+    monkeypatch.setattr(ShardUndo, "resolve", lambda self, oid, need, done: done(0))
     async with one_object(TWO_ONE, spare=1) as (made, oid, before):
         await interrupt(made, oid, before, TWO_ONE, 1, (1,))
 

@@ -11,7 +11,7 @@ import pytest
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.objects import striped
-from sheepdog.daemon.objects.striped_undo import StripUndo
+from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
@@ -312,7 +312,7 @@ async def test_without_records_there_is_the_hole(monkeypatch):
     def resolve(self, oid, need, done):
         done(0)
 
-    monkeypatch.setattr(StripUndo, "resolve", resolve)
+    monkeypatch.setattr(ShardUndo, "resolve", resolve)
     async with striped_world(6) as made:
         oid = made.object_on(0, copies=6)
         before, after = await interrupted(made, oid, (1, 2), lambda order: order[1:])
@@ -423,9 +423,9 @@ async def test_restarted_holder_is_no_witness():
         undo.memory = StripMemory()
         undo._base ^= 1 << 40
         for plane in made.sheep:
-            plane.unsettled.oids[oid] = None
+            plane.divergent.oids[oid] = None
         results = []
-        made.sheep[order[0]].primary.settle(oid, results.append)
+        made.sheep[order[0]].primary.resync_here(oid, results.append)
         with anyio.fail_after(10):
             while not results:
                 await anyio.sleep(0.01)

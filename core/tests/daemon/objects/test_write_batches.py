@@ -112,7 +112,7 @@ async def test_order_is_kept(guest_of):
         assert await guest.write(writes) == [0] * 20
         assert guest.taken == [8, 8, 4]
         assert guest.has(*writes[-1]) and guest.has(*writes[-2])
-        assert (len(guest.sheep[0].primary.queues), guest.sheep[0].unsettled.in_flight) == (0, 0)
+        assert (len(guest.sheep[0].primary.queues), guest.sheep[0].divergent.in_flight) == (0, 0)
 
 
 async def test_what_does_not_belong_goes_alone(guest_of):
@@ -274,7 +274,7 @@ async def test_store_that_raises(guest_of, monkeypatch, node, length):
 
         assert await submit(guest, [write]) == [0]
         assert guest.has(*write)
-        await until(lambda: not guest.sheep[0].unsettled.in_flight, "the resync")
+        await until(lambda: not guest.sheep[0].divergent.in_flight, "the resync")
 
 
 async def test_large_writes_overlap_in_time(guest_of):
@@ -284,7 +284,7 @@ async def test_large_writes_overlap_in_time(guest_of):
         writes = [(oid, number << 20, random_bytes(number, 1 << 20)) for number in range(3)]
         writes.append((oid, 0, random_bytes(9, 1 << 20)))
         write, running = plane.shards.write, []
-        plane.shards.write = lambda *how: (running.append(plane.unsettled.in_flight), write(*how))
+        plane.shards.write = lambda *how: (running.append(plane.divergent.in_flight), write(*how))
 
         assert await submit(guest, writes) == [0] * 4
         assert running == [1, 2, 3, 1]

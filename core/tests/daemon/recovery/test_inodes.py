@@ -169,15 +169,15 @@ async def test_settled(make_store, monkeypatch, old):
         if old:
             released(w.sheep[other])
         pushed = []
-        change = w.sheep[0].recovery.mender._change
+        change = w.sheep[0].recovery.resyncer._change
 
         async def counting(opcode, node, key, offset, data, placement, **how):
             pushed.append(len(data))
             return await change(opcode, node, key, offset, data, placement, **how)
 
-        monkeypatch.setattr(w.sheep[0].recovery.mender, "_change", counting)
-        w.sheep[other].unsettled.oids[oid] = None
-        await until(lambda: not w.sheep[other].unsettled.oids)
+        monkeypatch.setattr(w.sheep[0].recovery.resyncer, "_change", counting)
+        w.sheep[other].divergent.oids[oid] = None
+        await until(lambda: not w.sheep[other].divergent.oids)
 
         assert [w.content(number, oid, length=INODE_BYTES) == EXPECTED for number in range(3)] == [True] * 3
         assert len(pushed) == 1 if old else sum(pushed) < 8 * 4096

@@ -9,7 +9,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.asking import Asker
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.wire.extensions import BLOCK_HASHES
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -53,7 +53,7 @@ class Scene:
         # The ring of six nodes, which follows from their ports, may have no place where three of them are in order.
         self.oid = made.object_on(*((0, 1, 2) if shards == 3 else (0,)), copies=shards)
         self.placement = made.sheep[0].placer.placement(self.oid)
-        self.holders = [[plane.node.id for plane in made.sheep].index(node) for node in self.placement.holders]
+        self.holders = [[plane.node.id for plane in made.sheep].index(node) for node in self.placement.replica_nodes]
 
     async def absence(self, away, *offsets):
         """The nodes with these indexes miss a write at each offset."""
@@ -150,8 +150,8 @@ async def test_whole_shards_are_the_fallback(make_store, monkeypatch, moved, tro
 
             plane.dispatcher._handlers[Op.READ_PEER] = without_flag
         elif trouble == "stale version gone":
-            push = Mender.push_patch
-            monkeypatch.setattr(Mender, "push_patch", lambda *given: plane.store.purge_stale() or push(*given))
+            push = Resyncer.push_patch
+            monkeypatch.setattr(Resyncer, "push_patch", lambda *given: plane.store.purge_stale() or push(*given))
         elif trouble == "wrong source":
             ask = Asker.ask_ranges
 
@@ -182,8 +182,8 @@ async def test_marked_object(make_store, moved, damaged):
         plane = made.world.sheep[2]
         if damaged:
             plane.store.write(ShardKey(made.oid, 2), b"wrong", offset_bytes=70_000, durable=False)
-        plane.unsettled.oids[made.oid] = None
-        await until(lambda: not plane.unsettled.oids)
+        plane.divergent.oids[made.oid] = None
+        await until(lambda: not plane.divergent.oids)
 
         made.check()
         assert (moved["bytes"] > FEW_BYTES) == damaged

@@ -36,13 +36,13 @@ async def left_behind(w, number, oid, content):
     """Gives the node a stale version of epoch 1, while no epoch is clean yet."""
     await w.recovered()
     with anyio.fail_after(30):
-        while any(plane.recovery.standing.progress.gathered != w.epoch for plane in w.sheep):
+        while any(plane.recovery.shared.progress.clean_epoch != w.epoch for plane in w.sheep):
             await anyio.sleep(0.01)
     await w.sheep[number].recovery.cleanup()
     await w.purged()
     assert not w.stale(number)
     for plane in w.sheep:
-        plane.recovery.standing.progress.gathered = 0
+        plane.recovery.shared.progress.clean_epoch = 0
     w.put(number, oid, content)
     w.sheep[number].store.retire(ShardKey(oid), 1)
     w.sheep[number].recovery._index.forget()
@@ -66,7 +66,7 @@ async def test_leaving_and_joining_keep_the_copies(make_store):
             with anyio.fail_after(30):
                 while any(w.stale(number) for number in members):
                     await anyio.sleep(0.01)
-            assert {w.sheep[number].recovery.standing.progress.gathered for number in members} == {w.epoch}
+            assert {w.sheep[number].recovery.shared.progress.clean_epoch for number in members} == {w.epoch}
 
 
 async def test_a_new_recovery_has_no_progress(make_store):
@@ -128,7 +128,7 @@ async def test_wildcard_takes_what_there_is(make_store):
         old = random_bytes(1, OBJECT)
         w.put(2, oid, old)
         w.sheep[2].store.retire(ShardKey(oid), 1)
-        w.sheep[2].recovery.standing.wildcard = True
+        w.sheep[2].recovery.shared.wildcard = True
 
         await w.change(0, 1, 2)
         await w.change(2)
@@ -146,7 +146,7 @@ async def test_wildcard_waits_for_everybody(make_store):
         w.put(0, oid, content)
         w.sheep[0].store.retire(ShardKey(oid), 1)
         w.sheep[0].recovery._index.forget()
-        w.sheep[1].recovery.standing.wildcard = True
+        w.sheep[1].recovery.shared.wildcard = True
         handlers = w.sheep[0].dispatcher._handlers
         serve, refused = handlers[Op.READ_PEER], []
 
@@ -192,7 +192,7 @@ async def test_missed_epoch_over_a_restart(make_store):
         await w.sheep[0].objects.create(oid, 0, old)
         await w.change(0, 1)
         await w.recovered()
-        assert w.sheep[0].recovery.standing.progress.retired == 2
+        assert w.sheep[0].recovery.shared.progress.retired == 2
         plane = w.sheep[0]
         # Epochs 3 (without us) and 4 (with us) began, and the process died before it looked at its objects.
         await w.change(1, 0, storing=(1,))
@@ -203,10 +203,10 @@ async def test_missed_epoch_over_a_restart(make_store):
         w.put(1, oid, new)
         w.sheep[1].store.retire(ShardKey(oid), 3)
         w.sheep[1].recovery._index.forget()
-        plane.recovery.standing.progress.retired = 2
-        plane.recovery.standing.notes.progress = plane.recovery.standing.progress
+        plane.recovery.shared.progress.retired = 2
+        plane.recovery.shared.notes.progress = plane.recovery.shared.progress
         for other in w.sheep:
-            other.recovery.standing.progress.gathered = 2
+            other.recovery.shared.progress.clean_epoch = 2
         w.restart()
         assert plane.shards.gate is not None and plane.shards.gate(ShardKey(oid))
         await w.recovered()
@@ -276,14 +276,14 @@ async def test_removed_before_everybody_restarted(make_store, tmp_path):
         bases = [tmp_path / f"base{number}" for number in range(3)]
         for base, plane in zip(bases, w.sheep, strict=True):
             base.mkdir()
-            plane.recovery.standing.notes = FileNotes(str(base))
+            plane.recovery.shared.notes = FileNotes(str(base))
             plane.state.recovery_disabled = True  # so that the epoch is not clean before the removal
         await w.sheep[0].objects.create(oid, 0, b"x" * 4096)
         await w.change(1, 2)
         await w.sheep[1].objects.remove(oid)
         for number in (1, 2):
-            w.sheep[number].recovery.standing.notes.close()
-            w.sheep[number].recovery.standing.notes = FileNotes(str(bases[number]))
+            w.sheep[number].recovery.shared.notes.close()
+            w.sheep[number].recovery.shared.notes = FileNotes(str(bases[number]))
         w.restart()
         for plane in w.sheep:
             plane.state.recovery_disabled = False
@@ -293,7 +293,7 @@ async def test_removed_before_everybody_restarted(make_store, tmp_path):
 
         assert w.holders(oid) == []
         with anyio.fail_after(30):
-            while any(plane.recovery.standing.notes.removed for plane in w.sheep):
+            while any(plane.recovery.shared.notes.removed for plane in w.sheep):
                 await anyio.sleep(0.01)
 
 
@@ -383,7 +383,7 @@ async def test_full_disk_during_recovery(make_store, monkeypatch, step, pieces):
                 await anyio.sleep(0.01)
         assert w.holders(oid) == [] and w.stale(0) == [(ShardKey(oid), 1)]
         assert w.sheep[1].recovery.status().unfinished
-        assert w.sheep[0].recovery.standing.progress.gathered != 2
+        assert w.sheep[0].recovery.shared.progress.clean_epoch != 2
 
         full.clear()
         with anyio.fail_after(10):
@@ -419,7 +419,7 @@ async def test_guests_resume_before_the_pass_over_the_store(make_store, monkeypa
         await w.sheep[0].objects.create(oid, 0, bytes(OBJECT))
         for plane in w.sheep:
             plane.recovery.pace._requests = partial(next, count(1))
-            monkeypatch.setattr(plane.recovery.pace, "_look_at", 0.0)
+            monkeypatch.setattr(plane.recovery.pace, "_sample_at", 0.0)
         await w.change(1, 2)
 
         await w.sheep[1].objects.write(oid, 0, b"new")
@@ -638,10 +638,10 @@ async def test_lost_disk_is_no_proof(make_store, when):
         await left_behind(w, 2, oid, old)
         w.sheep[0].store.remove(ShardKey(oid))
         if when == "while it ran":
-            w.sheep[0].recovery.standing.progress.lossy = 2
+            w.sheep[0].recovery.shared.progress.lossy = 2
         else:
-            w.sheep[0].recovery.standing.progress.disks.append("/pulled/out")
-            w.sheep[0].recovery.standing.notes.progress = w.sheep[0].recovery.standing.progress
+            w.sheep[0].recovery.shared.progress.disks.append("/pulled/out")
+            w.sheep[0].recovery.shared.notes.progress = w.sheep[0].recovery.shared.progress
             w.sheep[0].recovery._started = False
 
         await w.change(0, 2)

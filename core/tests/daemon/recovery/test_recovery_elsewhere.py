@@ -45,7 +45,7 @@ async def test_new_addresses(make_store):
         for oid, content in contents.items():
             assert len(w.holders(oid)) == 2
             assert {digest(w.content(number, oid)) for number in w.holders(oid)} == {digest(content)}
-        assert {plane.recovery.standing.progress.gathered for plane in w.sheep} == {w.epoch}
+        assert {plane.recovery.shared.progress.clean_epoch for plane in w.sheep} == {w.epoch}
 
 
 async def test_new_addresses_one_after_the_other(make_store):
@@ -100,8 +100,8 @@ async def test_unchecked_under_the_former_address(make_store):
         former(w, 1, 1, 2)
         former(w, 2, 1, 2)
         w.epoch, w.members, w.last_epoch[0] = 2, [], 2
-        w.sheep[0].recovery.standing.notes.progress.ctime = w.sheep[0].state.ctime
-        w.sheep[0].recovery.standing.notes.progress.retired = 1
+        w.sheep[0].recovery.shared.notes.progress.ctime = w.sheep[0].state.ctime
+        w.sheep[0].recovery.shared.notes.progress.retired = 1
         await w.change(0)
         await w.recovered()
 

@@ -28,15 +28,15 @@ class _World:
         self.pace = Pace(SimpleNamespace(monotonic=lambda: self.now), lambda: self.requests, PIECES, lambda: self.rate)
         self.passed = []
 
-    async def breath(self, oid):
-        counted = await self.pace.breath(oid)
+    async def wait_turn(self, oid):
+        counted = await self.pace.wait_turn(oid)
         self.passed.append(oid)
         self.pace.over(counted)
 
     def request(self):
         """One more, a moment later."""
         self.requests += 1
-        self.now += recovery_pace.LOOK_AGAIN_S
+        self.now += recovery_pace.SAMPLE_S
 
 
 async def test_full_speed_without_clients():
@@ -44,7 +44,7 @@ async def test_full_speed_without_clients():
     w = _World()
     with anyio.fail_after(30):
         for _ in range(3):
-            await w.breath(1)
+            await w.wait_turn(1)
     assert (w.pace.ahead(1), w.pace.piece_bytes(1)) == (AHEAD, PIECE_BYTES)
     w.request()
     assert (w.pace.ahead(1), w.pace.piece_bytes(1)) == (1, PIECE_BYTES_MIN)
@@ -95,9 +95,9 @@ async def test_clients_of_long_ago():
     """What came before the last looks does not slow down a recovery that begins now."""
     w = _World()
     w.requests = 1000
-    w.pace.look()
+    w.pace.sample()
     w.now += 2 * recovery_pace.BUSY_S
-    w.pace.look()
+    w.pace.sample()
 
     assert w.pace.ahead(1) == AHEAD
 
@@ -107,11 +107,11 @@ async def test_what_a_client_waits_for_takes_no_breath(monkeypatch):
     monkeypatch.setattr(recovery_pace, "DEBT_S_MAX", 3600.0)
     w = _World()
     w.request()
-    await w.breath(1)
+    await w.wait_turn(1)
     w.pace.received(3600 * w.rate)  # the next one is an hour away
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(w.breath, 1)
-        tasks.start_soon(w.breath, 2)
+        tasks.start_soon(w.wait_turn, 1)
+        tasks.start_soon(w.wait_turn, 2)
         await anyio.wait_all_tasks_blocked()
         w.pace.hurry(1)
         await anyio.wait_all_tasks_blocked()
@@ -127,7 +127,7 @@ async def test_the_others_stand_back(monkeypatch):
     with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
             for oid in (2, 3, 1):
-                tasks.start_soon(partial(w.breath, oid))
+                tasks.start_soon(partial(w.wait_turn, oid))
             await anyio.wait_all_tasks_blocked()
             assert w.passed == [1]
             w.pace.calm(1)
@@ -141,7 +141,7 @@ async def test_few_pieces_at_a_time():
     under_way = []
 
     async def piece(oid):
-        under_way.append(await w.pace.breath(oid))
+        under_way.append(await w.pace.wait_turn(oid))
 
     async with anyio.create_task_group() as tasks:
         for oid in range(10):
@@ -159,7 +159,7 @@ async def test_few_pieces_at_a_time():
         await anyio.wait_all_tasks_blocked()
         assert len(under_way) == 8, "one is still under way"
         w.pace.hurry(99)
-        assert await w.pace.breath(99) is False
+        assert await w.pace.wait_turn(99) is False
         w.pace.over(False)
         w.pace.calm(99)
         w.pace.over(True)
@@ -174,7 +174,7 @@ async def test_a_wait_that_is_given_up_holds_nobody_up():
     """A waiter that is cancelled just as it is admitted passes its turn to the next one."""
     w = _World()
     w.request()
-    counted = await w.pace.breath(1)
+    counted = await w.pace.wait_turn(1)
     w.pace.received(1 << 20)
     with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
@@ -182,11 +182,11 @@ async def test_a_wait_that_is_given_up_holds_nobody_up():
 
             async def give_up():
                 with gone:
-                    await w.breath(2)
+                    await w.wait_turn(2)
 
             tasks.start_soon(give_up)
             await anyio.wait_all_tasks_blocked()
-            tasks.start_soon(w.breath, 3)
+            tasks.start_soon(w.wait_turn, 3)
             await anyio.wait_all_tasks_blocked()
             w.pace.over(counted)
             gone.cancel()

@@ -117,7 +117,7 @@ async def _one_looks_for_what_the_other_has(w):
         return await find(*args, **options)
 
     finder.find = slow_find
-    w.sheep[1].recovery.standing.wildcard = True
+    w.sheep[1].recovery.shared.wildcard = True
     return oid, content, searched, go
 
 

@@ -9,10 +9,9 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.striped_undo import StripState, StripUndo
-from sheepdog.daemon.objects.unsettled import Unsettled
-from sheepdog.daemon.objects.verdicts import Look, Verdict
-from sheepdog.daemon.recovery import settle
+from sheepdog.daemon.objects.divergent import DivergentObjects
+from sheepdog.daemon.objects.striped_undo import ShardUndo, UndoState
+from sheepdog.daemon.objects.verdicts import Inspection, Verdict
 from sheepdog.daemon.recovery.notes import MARKS_MAX, FileNotes, Notes, Progress
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import SheepdogError
@@ -122,7 +121,7 @@ async def test_writes_during_striped_recovery(make_store):
             await anyio.sleep(0.05)
             await w.change(0, 1, 2, 3)
         await w.recovered()
-        await until(lambda: not any(plane.unsettled.oids for plane in w.sheep))
+        await until(lambda: not any(plane.divergent.oids for plane in w.sheep))
 
         for oid in oids:
             assert digest(await w.sheep[1].objects.read(oid, 0, OBJECT)) == digest(contents[oid])
@@ -156,12 +155,12 @@ async def test_interrupted_striped_write_is_settled(make_store):
         content = random_bytes(1, OBJECT)
         await w.sheep[0].objects.create(oid, 0, content)
         placement = w.sheep[0].placer.placement(oid)
-        victim = next(plane for plane in w.sheep if plane.node.id == placement.holders[2])
+        victim = next(plane for plane in w.sheep if plane.node.id == placement.replica_nodes[2])
         victim.store.write(ShardKey(oid, 2), b"?" * 4096, offset_bytes=100, durable=False)
         assert not whole(w, oid)
 
-        w.sheep[0].unsettled.oids[oid] = None
-        await until(lambda: not w.sheep[0].unsettled.oids)
+        w.sheep[0].divergent.oids[oid] = None
+        await until(lambda: not w.sheep[0].divergent.oids)
 
         assert whole(w, oid)
         assert digest(await w.sheep[1].objects.read(oid, 0, OBJECT)) == digest(content)
@@ -173,8 +172,8 @@ async def test_missing_and_different_copies_are_settled(make_store):
         oid = w.object_on(0, 1, 2, copies=3)
         for number, content in enumerate((b"a", b"b")):
             w.put(number, oid, content * OBJECT)
-        w.sheep[1].unsettled.oids[oid] = None
-        await until(lambda: not w.sheep[1].unsettled.oids)
+        w.sheep[1].divergent.oids[oid] = None
+        await until(lambda: not w.sheep[1].divergent.oids)
 
         assert [w.content(number, oid)[:1] for number in range(3)] == [b"a"] * 3
 
@@ -182,18 +181,18 @@ async def test_missing_and_different_copies_are_settled(make_store):
 @pytest.mark.parametrize(("piece_bytes", "winner"), [(OBJECT, b"b"), (OBJECT // 2, b"a")])
 async def test_majority_settles_copies_without_checksums(make_store, monkeypatch, piece_bytes, winner):
     """A primary does not spread its copy against two that agree, unless those may be left by an interrupted push."""
-    monkeypatch.setattr(settle, "PUSH_BYTES_MAX", piece_bytes)
+    monkeypatch.setattr("sheepdog.daemon.recovery.resyncer.PUSH_BYTES_MAX", piece_bytes)
     async with world(3, make_store, copies=3) as w:
         oid = w.object_on(0, 1, 2, copies=3)
         for number, content in enumerate((b"a", b"b", b"b")):
             w.put(number, oid, content * OBJECT)
 
-        async def looks(oid, placement):
-            return {w.sheep[n].node.id: Look(Verdict.UNKNOWN, bytes(w.content(n, oid)[:20])) for n in range(3)}
+        async def inspections(oid, placement):
+            return {w.sheep[n].node.id: Inspection(Verdict.UNKNOWN, bytes(w.content(n, oid)[:20])) for n in range(3)}
 
-        w.sheep[0].recovery.mender.looks = looks
-        w.sheep[1].unsettled.oids[oid] = None
-        await until(lambda: not w.sheep[1].unsettled.oids)
+        w.sheep[0].recovery.resyncer.inspections = inspections
+        w.sheep[1].divergent.oids[oid] = None
+        await until(lambda: not w.sheep[1].divergent.oids)
 
         assert [w.content(number, oid)[:1] for number in range(3)] == [winner] * 3
 
@@ -227,13 +226,13 @@ async def test_settled_copies_stay_in_their_epoch(make_store):
         w.put(1, oid, b"b" * OBJECT)
         finder, held = w.sheep[0].recovery.finder, Held()
         finder.digest = held.after(finder.digest)
-        w.sheep[0].unsettled.oids[oid] = None
+        w.sheep[0].divergent.oids[oid] = None
         await held.done.wait()
         await w.change(0, 1, 2)
         await until(lambda: not w.has(1, oid))  # marked stale
         held.go.set()
         await w.recovered()
-        await until(lambda: not w.sheep[0].unsettled.oids)
+        await until(lambda: not w.sheep[0].divergent.oids)
 
         assert w.holders(oid) == [0, 2]
         assert w.content(2, oid)[:1] == b"a"
@@ -243,18 +242,18 @@ async def test_interrupted_push_leaves_no_partial_inode(make_store):
     """The primary leaves after the first request of a push. Its successor has the whole block map."""
     async with world(3, make_store, copies=3) as w:
         order, placement = tuple(plane.node.id for plane in w.sheep), w.sheep[0].placer.placement
-        oid = next(oid for oid in map(inode_oid, range(1, 1000)) if placement(oid).holders == order)
+        oid = next(oid for oid in map(inode_oid, range(1, 1000)) if placement(oid).replica_nodes == order)
         content = bytearray(object_bytes(oid, 22))
         content[:4], content[map_offset(100_000) : map_offset(100_001)] = b"disk", b"last"
         for number in (0, 2):
             w.put(number, oid, content)
-        mender, held = w.sheep[0].recovery.mender, Held()
-        mender._change = held.after(mender._change)
-        w.sheep[0].unsettled.oids[oid] = None
+        resyncer, held = w.sheep[0].recovery.resyncer, Held()
+        resyncer._change = held.after(resyncer._change)
+        w.sheep[0].divergent.oids[oid] = None
         await held.done.wait()
         await w.change(1, 2)
         await w.recovered()
-        await result_of(w.sheep[1].batcher, partial(w.sheep[1].gateway.primary.settle, oid))
+        await result_of(w.sheep[1].batcher, partial(w.sheep[1].gateway.primary.resync_here, oid))
         found = [bytes(await w.sheep[number].objects.read(oid, map_offset(100_000), 4)) for number in (1, 2)]
         held.go.set()
 
@@ -264,15 +263,15 @@ async def test_interrupted_push_leaves_no_partial_inode(make_store):
 @pytest.mark.parametrize("coded", [False, True])
 async def test_interrupted_push_leaves_no_partial_large_shard(make_store, monkeypatch, coded):
     """A shard of a large object is complete as soon as it is live, because its node serves it and may spread it."""
-    monkeypatch.setattr(settle, "PUSH_BYTES_MAX", STRIP // 2)
+    monkeypatch.setattr("sheepdog.daemon.recovery.resyncer.PUSH_BYTES_MAX", STRIP // 2)
     async with striped(make_store, 3) if coded else world(3, make_store, copies=3) as w:
         oid, index = w.object_on(0, 1, 2, copies=3), 1 if coded else -1
         await w.sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))
         whole_shard = digest(w.content(1, oid, index))
         w.sheep[1].store.remove(ShardKey(oid, index))
-        mender, held = w.sheep[0].recovery.mender, Held()
-        mender._change = held.after(mender._change)
-        w.sheep[0].unsettled.oids[oid] = None
+        resyncer, held = w.sheep[0].recovery.resyncer, Held()
+        resyncer._change = held.after(resyncer._change)
+        w.sheep[0].divergent.oids[oid] = None
         await held.done.wait()
         found = digest(w.content(1, oid, index))
         held.go.set()
@@ -288,21 +287,21 @@ async def test_settled_copies_replace_nothing_newer(make_store):
         await w.recovered()
         for number, content in enumerate((b"a", b"b", b"a")):
             w.put(number, oid, content * OBJECT)
-        mender, finder, held = w.sheep[0].recovery.mender, w.sheep[0].recovery.finder, Held()
+        resyncer, finder, held = w.sheep[0].recovery.resyncer, w.sheep[0].recovery.finder, Held()
         finder.digest = held.after(finder.digest)
-        w.sheep[0].unsettled.oids[oid] = None
+        w.sheep[0].divergent.oids[oid] = None
         await held.done.wait()
         await w.change(0, 1, 2, 3)
         await w.recovered()
         await w.sheep[1].objects.write(oid, 0, b"new")
         pushed = []
-        settled = mender.push_copy
+        settled = resyncer.push_copy
 
         async def push(*arguments, **how):
             pushed.append(await settled(*arguments, **how))
             return pushed[-1]
 
-        mender.push_copy = push
+        resyncer.push_copy = push
         held.go.set()
         await until(lambda: pushed)
 
@@ -318,16 +317,16 @@ async def test_settled_strips_stay_in_their_epoch(make_store):
         content = random_bytes(1, OBJECT)
         await w.sheep[1].objects.create(oid, 0, content)
         w.sheep[0].store.remove(ShardKey(oid, 0))
-        mender, held = w.sheep[0].recovery.mender, Held()
+        resyncer, held = w.sheep[0].recovery.resyncer, Held()
 
         class Executor:
-            run = staticmethod(held.after(mender._executor.run))
+            run = staticmethod(held.after(resyncer._executor.run))
 
-        mender._executor = Executor()
-        w.sheep[0].unsettled.oids[oid] = None
+        resyncer._executor = Executor()
+        w.sheep[0].divergent.oids[oid] = None
         await held.done.wait()
         await w.change(0, 1, 2, 3)
-        await until(lambda: not w.sheep[0].recovery._aside._rings)  # the shards of other nodes are marked stale
+        await until(lambda: not w.sheep[0].recovery._marker._rings)  # the shards of other nodes are marked stale
         held.go.set()
         await w.recovered()
         await until(lambda: whole(w, oid))
@@ -354,11 +353,11 @@ async def test_decision_stays_in_its_epoch():
             told.append(node)
 
     undo = Undo()
-    StripUndo.resolve(undo, 7, 2, results.append)
+    ShardUndo.resolve(undo, 7, 2, results.append)
     for node, done in waiting:
         undo.epoch = 2
         number = 5 if node == nodes[0] else 0
-        done(0, StripState(number, 1, 1, whole=True, knows=True, complete=False, holders=tuple(nodes)))
+        done(0, UndoState(number, 1, 1, whole=True, knows=True, complete=False, replica_nodes=tuple(nodes)))
 
     assert results == [Result.OLD_NODE_VER] and not told and len(waiting) == 2
 
@@ -371,18 +370,18 @@ async def test_crash_of_all_holders(make_store):
             w.put(number, oid, (content * 1000).ljust(OBJECT))
         for number, content in enumerate((b"new", b"old", b"new")):
             w.put(number, other, (content * 1000).ljust(OBJECT))
-        w.sheep[1].recovery.standing.notes.mark(oid)  # only one of them had begun to apply it
-        w.sheep[2].recovery.standing.notes.mark(other)
+        w.sheep[1].recovery.shared.notes.mark(oid)  # only one of them had begun to apply it
+        w.sheep[2].recovery.shared.notes.mark(other)
         w.restart()
 
-        assert all(plane.unsettled.cautious for plane in w.sheep)
+        assert all(plane.divergent.cautious for plane in w.sheep)
         for plane in w.sheep:
             assert bytes(await plane.objects.read(oid, 0, 3)) == b"old"  # the primary's
             assert bytes(await plane.objects.read(other, 0, 3)) == b"new"
         await w.recovered()
         assert {digest(w.content(number, oid)) for number in range(3)} == {digest((b"old" * 1000).ljust(OBJECT))}
         assert {digest(w.content(number, other)) for number in range(3)} == {digest((b"new" * 1000).ljust(OBJECT))}
-        assert not any(plane.unsettled.cautious for plane in w.sheep)
+        assert not any(plane.divergent.cautious for plane in w.sheep)
 
 
 async def test_silent_primary_leaves(make_store):
@@ -394,23 +393,23 @@ async def test_silent_primary_leaves(make_store):
         log = next(connection.applied for connection in holder.server.connections)
         log.clear()
         log.append((99, oid))
-        holder.settler._logs = lambda: [log]
+        holder.resync_scheduler._logs = lambda: [log]
         seen = []
-        abandon = holder.unsettled.abandon
-        holder.settler._unsettled = holder.unsettled
+        abandon = holder.divergent.abandon
+        holder.resync_scheduler._divergent = holder.divergent
 
         def spy(entries):
             seen.extend(entries)
             abandon(entries)
 
         class Spy:
-            hopeless = holder.unsettled.hopeless
-            failures = holder.unsettled.failures
+            hopeless = holder.divergent.hopeless
+            failures = holder.divergent.failures
             abandon = staticmethod(spy)
 
-        holder.settler._unsettled = Spy()
+        holder.resync_scheduler._divergent = Spy()
         await w.change(1, 2)
-        holder.settler._unsettled = holder.unsettled
+        holder.resync_scheduler._divergent = holder.divergent
 
         assert seen == [(99, oid)] and not log
 
@@ -422,22 +421,22 @@ async def test_silent_primary_leaves(make_store):
 def test_marks_outlive_their_change(tmp_path, make):
     """A marked object is listed until two periods are over, and for as long as it is said to be under way."""
     notes = make(tmp_path)
-    unsettled = Unsettled(notes)
-    log = unsettled.begin(7)
+    divergent = DivergentObjects(notes)
+    log = divergent.begin(7)
     applied = deque()
-    unsettled.applied(applied, 5, 8, 1)
+    divergent.applied(applied, 5, 8, 1)
     assert notes.recall() == [7, 8]
 
-    unsettled.turn([applied])
-    unsettled.turn([applied])
+    divergent.turn([applied])
+    divergent.turn([applied])
     assert notes.recall() == [7, 8]
-    unsettled.end(log, True)
+    divergent.end(log, True)
     applied.clear()
-    unsettled.begin(9)
-    unsettled.turn([applied])
+    divergent.begin(9)
+    divergent.turn([applied])
     assert notes.recall() == [7, 8, 9]
-    unsettled.turn([applied])
-    unsettled.turn([applied])
+    divergent.turn([applied])
+    divergent.turn([applied])
 
     assert notes.recall() == [9]
 
@@ -445,7 +444,7 @@ def test_marks_outlive_their_change(tmp_path, make):
 def test_files_survive_the_process(tmp_path):
     """Marks and progress are found by the next process without any orderly end."""
     notes = FileNotes(str(tmp_path))
-    notes.progress = Progress(ctime=5, gathered=3, retired=4, lossy=1, disabled=True, disks=["/a", "/b c"])
+    notes.progress = Progress(ctime=5, clean_epoch=3, retired=4, lossy=1, disabled=True, disks=["/a", "/b c"])
     notes.save()
     notes.mark(0x80AA)
     notes.turn([0x80AA, 0x11])

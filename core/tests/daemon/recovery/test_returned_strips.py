@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.transport import until
@@ -35,24 +35,24 @@ async def content_after(monkeypatch, reached, *absences):
         await made.sheep[0].objects.create(oid, 0, OLD)
         await made.sheep[0].objects.write(oid, 0, OLD)
         placement = made.sheep[0].placer.placement(oid)
-        sequence = made.sheep[0].unsettled.begin(oid)
+        sequence = made.sheep[0].divergent.begin(oid)
         number = made.sheep[0].gateway.striped.undo.number(sequence)
         for index, _, strip in placement.scheme.split(NEW, offset_bytes=0):
             if index in reached:
                 plane = made.sheep[index]
-                change = (ShardKey(oid, index), ((0, strip),), number, 0, sequence, placement.holders)
+                change = (ShardKey(oid, index), ((0, strip),), number, 0, sequence, placement.replica_nodes)
                 assert await result_of(plane.batcher, partial(plane.gateway.striped.undo.write, *change)) == 0
 
         async def too_slow(*_, **__):
             return Result.NETWORK_ERROR
 
         with monkeypatch.context() as patch:
-            patch.setattr(Mender, "push_strip", too_slow)
-            patch.setattr(Mender, "push_patch", too_slow)
+            patch.setattr(Resyncer, "push_shard", too_slow)
+            patch.setattr(Resyncer, "push_patch", too_slow)
             for absent in absences:
                 await made.change(*(member for member in range(4) if member not in absent))
                 plane = made.sheep[3]
-                await result_of(plane.batcher, partial(plane.recovery.mend, oid))
+                await result_of(plane.batcher, partial(plane.recovery.request_resync, oid))
             await made.change(0, 1, 2, 3)
         await made.recovered()
         return bytes(await made.sheep[3].objects.read(oid, 0, 512))
@@ -85,11 +85,11 @@ async def test_only_the_absent_one_has_it(monkeypatch, absent):
 async def test_marked_and_removed():
     """A node drops its resync mark for an object that no longer exists."""
     async with world(3, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
-        unsettled = made.sheep[1].unsettled
-        unsettled.oids[made.object_on(0, 1, 2, copies=3)] = None
-        await until(lambda: not made.sheep[1].settler.busy, "the primary to answer")
+        divergent = made.sheep[1].divergent
+        divergent.oids[made.object_on(0, 1, 2, copies=3)] = None
+        await until(lambda: not made.sheep[1].resync_scheduler.busy, "the primary to answer")
 
-        assert not unsettled.oids
+        assert not divergent.oids
 
 
 async def test_a_shard_that_became_stale_in_the_current_epoch():
@@ -100,6 +100,6 @@ async def test_a_shard_that_became_stale_in_the_current_epoch():
         plane = made.sheep[1]
         await plane.recovery.retire_all(plane.state.epoch)
 
-        assert await result_of(plane.batcher, partial(plane.recovery.mend, oid)) == 0
+        assert await result_of(plane.batcher, partial(plane.recovery.request_resync, oid)) == 0
 
         assert plane.shards.store.exists(ShardKey(oid, 1))

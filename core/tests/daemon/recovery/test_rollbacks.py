@@ -35,15 +35,15 @@ def begin(made, oid, content, primary=0):
     """Starts a write, and returns a function that delivers it to the nodes of some shards."""
     plane = made.sheep[primary]
     placement, undo = plane.placer.placement(oid), plane.gateway.striped.undo
-    sequence = plane.unsettled.begin(oid)
+    sequence = plane.divergent.begin(oid)
     strips = placement.scheme.split(content, offset_bytes=0)
 
     async def deliver(*indexes):
         results = []
         for index in indexes:
-            holder = next(one for one in made.sheep if one.node.id == placement.holders[index])
+            holder = next(one for one in made.sheep if one.node.id == placement.replica_nodes[index])
             change = (ShardKey(oid, index), ((0, strips[index].data),), undo.number(sequence), undo.start, sequence)
-            write = partial(holder.gateway.striped.undo.write, *change, placement.holders)
+            write = partial(holder.gateway.striped.undo.write, *change, placement.replica_nodes)
             results.append(await result_of(holder.batcher, write))
         return results
 
@@ -70,9 +70,9 @@ async def test_former_primary_decides_nothing():
 
         assert await deliver(0) == [0]
         with former.batcher:
-            former.unsettled.oids[oid] = None
+            former.divergent.oids[oid] = None
             waiting[0](0)
-            del former.unsettled.oids[oid]
+            del former.divergent.oids[oid]
         await until(lambda: results, "the read to end")
         assert await deliver(1, 2) == [0, 0]
 
@@ -135,7 +135,7 @@ async def test_rollback_that_waits_for_space(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(striped_undo, "put_back", Mock(side_effect=StoreFull("full")))
             assert await resolve() == Result.NO_SPACE
-        primary.unsettled.end(primary.unsettled.low_water, True)
+        primary.divergent.end(primary.divergent.low_water, True)
 
         assert await resolve() == Result.SUCCESS
         assert bytes(await made.sheep[2].objects.read(oid, 0, len(OLD))) == OLD
@@ -164,8 +164,8 @@ async def test_interrupted_write_to_a_corrupt_block(with_checksums):
         spoil(made, oid, 1)
         await begin(made, oid, NEW)(0, 1)
 
-        made.sheep[0].unsettled.oids[oid] = None
-        assert await result_of(made.sheep[0].batcher, partial(made.sheep[0].primary.settle, oid)) == Result.SUCCESS
+        made.sheep[0].divergent.oids[oid] = None
+        assert await result_of(made.sheep[0].batcher, partial(made.sheep[0].primary.resync_here, oid)) == Result.SUCCESS
 
         assert bytes(await made.sheep[2].objects.read(oid, 0, len(OLD))) == OLD
 
@@ -178,7 +178,7 @@ async def test_write_to_blocks_beyond_repair(with_checksums, marked):
         await made.sheep[0].objects.create(oid, 0, OLD + NEWER)
         spoil(made, oid, 0, 1)
         if marked:
-            made.sheep[0].unsettled.oids[oid] = None
+            made.sheep[0].divergent.oids[oid] = None
 
         with anyio.fail_after(10):
             await made.sheep[2].objects.write(oid, 0, NEW)

@@ -32,7 +32,7 @@ async def unchecked(slow, *, coded=False):
     copies, policy = (3, TWO_ONE) if coded else (2, 0)
     everybody = range(2 * copies)
     async with world(2 * copies, make_store, copies=copies, factories=(sheepdog_redundancy(),), policy=policy) as w:
-        oid, go, aside = w.object_on(*range(copies), copies=copies), anyio.Event(), w.sheep[slow].recovery._aside
+        oid, go, aside = w.object_on(*range(copies), copies=copies), anyio.Event(), w.sheep[slow].recovery._marker
         await w.sheep[0].objects.create(oid, 0, OLD)
         check = aside.check
 
@@ -63,7 +63,7 @@ async def test_resync(coded):
     """As the primary, the slow node neither copies its shard to the others nor computes theirs from it."""
     async with unchecked(0, coded=coded) as (w, oid):
         plane = w.sheep[0]
-        await result_of(plane.batcher, partial(plane.primary.settle, oid))
+        await result_of(plane.batcher, partial(plane.primary.resync_here, oid))
 
 
 async def test_scrub():
@@ -103,7 +103,7 @@ async def test_replaced_recovery_waits_for_an_unchecked_shard():
             await go.wait()
             return bytes(await plane.objects.read(inode, 0, 512)) == OLD
 
-        plane.recovery._wanted.again = again
+        plane.recovery._references.again = again
         w.put(1, lost, NEW)
         await w.change(0, 1)
         await reached.wait()

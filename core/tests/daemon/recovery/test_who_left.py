@@ -58,6 +58,6 @@ async def test_leaves_while_strips_are_collected():
 
         finder.ask = change_and_ask
         with anyio.fail_after(15):
-            assert await result_of(primary.batcher, partial(primary.recovery.mend, oid)) != 0
+            assert await result_of(primary.batcher, partial(primary.recovery.request_resync, oid)) != 0
             await made.recovered()
             assert bytes(await primary.objects.read(oid, 0, 512)) == b"x" * 512

@@ -26,7 +26,7 @@ def test_counts_what_was_answered():
     counted.ask(7, took_s=0.0011, error=5)
     counted.ask(7, WRITE, length=512, took_s=1000.0)
 
-    total, volumes = counted.loads.look()
+    total, volumes = counted.loads.snapshot()
 
     read, write = volumes[b"7"]["read"], volumes[b"7"]["write"]
     assert counted.answers == [(0, b"data"), (5, b"data"), (0, b"data")]
@@ -42,12 +42,12 @@ def test_names_outlive_vids():
     counted = Counted(lambda vid: names.get(vid, b""))
     counted.ask(7)
     counted.ask(8)
-    counted.loads.look()
+    counted.loads.snapshot()
     names[7] = b"other"
     counted.ask(7)
     counted.ask(9)  # its name is unknown
 
-    _, volumes = counted.loads.look()
+    _, volumes = counted.loads.snapshot()
 
     assert {name: kinds["read"].durations.count for name, kinds in volumes.items()} == {b"disk": 2, b"other": 1, b"": 1}
 
@@ -57,7 +57,7 @@ def test_ten_thousand_volumes():
     counted = Counted()
     for vid in range(10_000):
         counted.ask(vid, took_s=0.00001)
-    total, volumes = counted.loads.look()
+    total, volumes = counted.loads.snapshot()
 
     assert len(volumes) == VOLUMES_MAX + 1
     assert volumes[b""]["read"].durations.count == 10_000 - VOLUMES_MAX
@@ -67,9 +67,9 @@ def test_ten_thousand_volumes():
     counted.now += IDLE_S
     counted.ask(5)
     counted.ask(9_999)  # no counters are free before the next ``look``
-    _, volumes = counted.loads.look()
+    _, volumes = counted.loads.snapshot()
     counted.ask(9_999)
-    total, volumes = counted.loads.look()
+    total, volumes = counted.loads.snapshot()
 
     assert {name: kinds["read"].durations.count for name, kinds in volumes.items()} == {
         b"5": 2, b"9999": 1, b"": 10_001 - VOLUMES_MAX

@@ -13,7 +13,7 @@ import pytest
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.config import ScrubConfig
-from sheepdog.daemon.objects.verdicts import Look, Outcome, Verdict, best_of, judge_strips
+from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
 from sheepdog.daemon.scrub.damage import DamageWatch
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
@@ -58,7 +58,7 @@ A, B, C = (bytes([number]) * 20 for number in (1, 2, 3))
 )
 def test_best_of(looks, best):
     """A checksum decides, then the majority; what a checksum calls wrong is not right only because two have it."""
-    found = {number: Look(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
+    found = {number: Inspection(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
 
     assert best_of(found) == best
 
@@ -77,7 +77,7 @@ def test_best_of(looks, best):
 )
 def test_best_of_by_majority(looks, best):
     """For ``vdi check``, the majority wins over checksums, unless its content is known to be corrupt."""
-    found = {number: Look(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
+    found = {number: Inspection(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
 
     assert best_of(found, by_majority=True) == best
 
@@ -107,10 +107,10 @@ def test_strips_that_fit(scheme):
     """Shards that fit together are right, with and without checksums, and a missing one is computed."""
     whole = strips_of(scheme, 1)
 
-    assert judge_strips(scheme, whole, set(), scheme.shards) == {}
-    assert judge_strips(scheme, whole, set(whole), scheme.shards) == {}
+    assert judge_shards(scheme, whole, set(), scheme.shards) == {}
+    assert judge_shards(scheme, whole, set(whole), scheme.shards) == {}
     rest = {index: strip for index, strip in whole.items() if index != 1}
-    assert {index: bytes(strip) for index, strip in judge_strips(scheme, rest, set(), scheme.shards).items()} == {
+    assert {index: bytes(strip) for index, strip in judge_shards(scheme, rest, set(), scheme.shards).items()} == {
         1: whole[1]
     }
 
@@ -121,7 +121,7 @@ def test_strips_by_checksum(scheme):
     right = set(range(1, scheme.shards_to_read + 1))
     parts = {**whole, 0: spoilt(whole[0])}
 
-    wrong = judge_strips(scheme, parts, right, scheme.shards)
+    wrong = judge_shards(scheme, parts, right, scheme.shards)
 
     assert {index: bytes(strip) for index, strip in wrong.items()} == {0: whole[0]}
 
@@ -131,15 +131,15 @@ def test_strips_that_nothing_tells(scheme):
     whole = strips_of(scheme, 3)
     few = {index: whole[index] for index in range(scheme.shards_to_read - 1)}
 
-    assert judge_strips(scheme, few, set(), scheme.shards) is None
-    assert judge_strips(scheme, {**whole, 0: strips_of(scheme, 4)[0]}, set(whole), scheme.shards) is None
+    assert judge_shards(scheme, few, set(), scheme.shards) is None
+    assert judge_shards(scheme, {**whole, 0: strips_of(scheme, 4)[0]}, set(whole), scheme.shards) is None
 
 
 def test_strips_by_parity(scheme):
     """Without checksums, one wrong shard is found if there is parity to spare. Otherwise nothing is changed."""
     whole = strips_of(scheme, 5)
     for bad in whole:
-        wrong = judge_strips(scheme, {**whole, bad: spoilt(whole[bad])}, set(), scheme.shards)
+        wrong = judge_shards(scheme, {**whole, bad: spoilt(whole[bad])}, set(), scheme.shards)
         if scheme.shards - scheme.shards_to_read < 2:
             assert wrong is None
         else:
@@ -420,7 +420,7 @@ async def test_repair_of_one_copy_touches_no_other(scene):
 
     assert scene.stored(2, oid) == good
     assert scene.stored(0, oid) == before
-    assert oid not in scene.plane(0).unsettled.oids
+    assert oid not in scene.plane(0).divergent.oids
 
 
 @pytest.mark.anyio
@@ -434,7 +434,7 @@ async def test_settling_prefers_what_is_right(scene, known):
         scene.forget(0)
     scene.spoil(0, oid)
     plane = scene.plane(0)
-    plane.unsettled.oids[oid] = None
+    plane.divergent.oids[oid] = None
     ended = anyio.Event()
     results = []
 
@@ -443,7 +443,7 @@ async def test_settling_prefers_what_is_right(scene, known):
         ended.set()
 
     with plane.batcher:
-        plane.primary.settle(oid, done)
+        plane.primary.resync_here(oid, done)
     with anyio.fail_after(10):
         await ended.wait()
 
@@ -462,8 +462,8 @@ async def test_a_former_primary_does_not_repair_itself(scene, monkeypatch, by_sc
     await plane.objects.create(oid, 0, content_of(8))
     scene.forget(0)
     scene.spoil(0, oid)
-    mender, ended = plane.recovery.mender, anyio.Event()
-    read_copy = mender.read_copy
+    resyncer, ended = plane.recovery.resyncer, anyio.Event()
+    read_copy = resyncer.read_copy
 
     async def late(*what):
         answer = await read_copy(*what)
@@ -471,12 +471,12 @@ async def test_a_former_primary_does_not_repair_itself(scene, monkeypatch, by_sc
         await scene.plane(3).objects.write(oid, 0, b"n" * 512)
         return answer
 
-    monkeypatch.setattr(mender, "read_copy", late)
+    monkeypatch.setattr(resyncer, "read_copy", late)
     if by_scrub:
         with suppress(SheepdogError):
             await plane.repairs.compare(oid)
     else:
-        mender.settle(oid, lambda _: ended.set())
+        resyncer.resync(oid, lambda _: ended.set())
         await ended.wait()
 
     assert scene.stored(0, oid)[:512].count(b"n") == 512
@@ -569,15 +569,15 @@ async def test_corrupt_source_in_recovery(scene):
 async def test_repair_is_retried_after_the_recovery(scene, monkeypatch, recovering):
     """A new replica node may not have fetched the only intact replica yet. In a clean epoch, a retry is useless."""
     plane, key = scene.plane(0), ShardKey(scene.world.object_on(0, 1, 2, copies=3))
-    progress, epoch = plane.recovery.standing.progress, plane.state.epoch
+    progress, epoch = plane.recovery.shared.progress, plane.state.epoch
     monkeypatch.setattr(plane.repairs, "compare", AsyncMock(side_effect=[Outcome(1, 0, True), Outcome(1, 1, False)]))
-    progress.gathered = epoch - recovering
+    progress.clean_epoch = epoch - recovering
     plane.scrubber.found(ShardCorrupt(*key, "a bad bit"))
     await until(lambda: plane.scrubber.status()["unrepairable"])
 
     plane.scrubber.tick()
     assert not plane.shards.in_repair(key)
-    progress.gathered = epoch
+    progress.clean_epoch = epoch
     plane.scrubber.tick()
 
     assert plane.shards.in_repair(key) == recovering

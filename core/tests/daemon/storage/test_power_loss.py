@@ -153,7 +153,7 @@ async def power_goes(tmp_path, ports, seed, policy, *, images=2, writers=None, *
         async with start(image, start=1) as sheep:
             for plane in sheep:
                 plane.state.copy_policy = policy
-                plane.unsettled.be_cautious(oids)
+                plane.divergent.be_cautious(oids)
             for plane in sheep:
                 assert removed not in {key.oid for key in plane.store.keys()}, "an acknowledged removal was undone"  # noqa: SIM118
             for oid in oids:

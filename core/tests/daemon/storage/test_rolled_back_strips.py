@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sheepdog.daemon.objects.striped_undo import StripUndo, put_back
+from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
 from sheepdog.errors import StoreFull
 from sheepdog_store_packs import sheepdog_object_store as packs
@@ -76,7 +76,7 @@ def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, j
         sheep = Sheep(tmp_path, make_store, journal=journal)
 
     shards = SimpleNamespace(store=sheep.store, durable=True, run=lambda _, work, done: done(0, work()))
-    StripUndo(SimpleNamespace(observe=id), None, None, shards).decide(KEY.oid, PRIMARY | 1, True, lambda *_: None)
+    ShardUndo(SimpleNamespace(observe=id), None, None, shards).decide(KEY.oid, PRIMARY | 1, True, lambda *_: None)
 
     assert (sheep.get(KEY), sheep.get(OTHER)) == (OLD, NEW)
     sheep.end()

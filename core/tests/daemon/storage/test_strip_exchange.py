@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.objects.striped_undo import StripUndo, put_back
+from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
@@ -325,7 +325,7 @@ def test_crash_during_the_rollback_of_a_stale_strip(sheep, monkeypatch, step, wh
     sheep.crash()
     again = Sheep(sheep.directory, plain)
 
-    StripUndo(SimpleNamespace(observe=id), None, None, SimpleNamespace(store=again.store))
+    ShardUndo(SimpleNamespace(observe=id), None, None, SimpleNamespace(store=again.store))
 
     assert not again.store.exists(KEYS[0])
     again.take_back(KEYS[0])

@@ -67,4 +67,4 @@ class Directories:
         incomplete = recovery.lacking and recovery.status().unfinished
         if progress.ctime != self._state.ctime:
             return Activity(changes, incomplete=incomplete)
-        return Activity(changes, progress.gathered, progress.lossy, incomplete)
+        return Activity(changes, progress.clean_epoch, progress.lossy, incomplete)

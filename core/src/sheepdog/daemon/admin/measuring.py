@@ -88,7 +88,7 @@ class Measuring:
     def volume_loads(self) -> Mapping[bytes, Mapping[str, Load]]:
         """As ``loads``, by the name of the volume."""
         self._begin()
-        return self._loads.look()[1]
+        return self._loads.snapshot()[1]
 
     def _begin(self) -> None:
         """Starts to measure the load of each volume and the delay of the event loop."""
@@ -99,7 +99,7 @@ class Measuring:
 
     def _now(self, *, stale: bool) -> Measurements:
         state, recovery = self._state, self._backend.recovery.status()
-        loads, volumes = self._loads.look()
+        loads, volumes = self._loads.snapshot()
         return Measurements(
             node=state.me.id.text,
             version=self._version,

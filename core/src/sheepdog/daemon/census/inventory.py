@@ -90,7 +90,7 @@ class Inventory:
             self._unsent.popitem()
         self._answered = number
         progress = self._notes.progress
-        lossy, clean = (progress.lossy, progress.gathered) if progress.ctime == self._state.ctime else (0, 0)
+        lossy, clean = (progress.lossy, progress.clean_epoch) if progress.ctime == self._state.ctime else (0, 0)
         return {
             "whole": whole, "groups": page, "more": bool(self._unsent), "lossy": lossy, "clean": clean,
             "recovering": self._backend.recovery.status().unfinished,
@@ -128,7 +128,7 @@ class Inventory:
         touched = None if resets != self._resets or began >= self._list_at else self._touched
         self._touched = set(self._shards.changing())  # a change in flight is looked up again next time
         try:
-            changed = await self._backend.use(partial(self._look, touched))
+            changed = await self._backend.use(partial(self._read_groups, touched))
         except SheepdogError as error:
             logger.info("the census cannot list the store yet: %s", error)
             self._touched = None
@@ -150,7 +150,7 @@ class Inventory:
 
     # ---- on a worker thread
 
-    def _look(self, touched: Collection[ShardKey] | None, store: ObjectStore) -> dict[int, bytes]:
+    def _read_groups(self, touched: Collection[ShardKey] | None, store: ObjectStore) -> dict[int, bytes]:
         """Returns the groups that have changed. Live shards come first, so none is missed while it is marked stale."""
         table: _Table = {}
         if touched is None:

@@ -206,7 +206,7 @@ class BatchDecoder:
             return first
         self._began(connection, opcode, len(replicated) + len(forwarded), start - first)
         if replicated:
-            self._replica.write(connection, replicated, respond, lent=True, cached=cached)
+            self._replica.write(connection, replicated, respond, borrowed=True, cached=cached)
         else:
             self._gateway.changes.apply(forwarded)
         return start

@@ -98,7 +98,7 @@ class ChangedRanges:
 
     def _comparable(self, oid: int, base: int, placement: Placement) -> bool:
         """Whether both objects are read-only, and have the same nodes and the same layout."""
-        if not self._state.thin or not placement.holders or self._placer.writable(oid):
+        if not self._state.thin or not placement.replica_nodes or self._placer.writable(oid):
             return False
         if not base:
             return True
@@ -118,7 +118,7 @@ class ChangedRanges:
                 return
             variant = QUESTION.pack(oid, base, 1 + index)
             request = Request(CHANGED_RANGES, epoch=epoch, data_length=count_max * RANGE.size, variant=variant)
-            self._peers.link(placement.holders[index]).send(request, partial(answered, index))
+            self._peers.link(placement.replica_nodes[index]).send(request, partial(answered, index))
 
         def answered(index: int, response: Response) -> None:
             found(index, None if response.result else unpack_ranges(response.body))
@@ -151,31 +151,31 @@ class ChangedRanges:
         keys = [ShardKey(one, REPLICA if placement.identical else placement.index) for one in (oid, base) if one]
 
         def sure() -> bool:
-            return epoch == self._state.epoch and self._settled(shards, keys)
+            return epoch == self._state.epoch and self._stable(shards, keys)
 
-        def look(_: int) -> None:
+        def compare(_: int) -> None:
             if sure():
                 store = shards.store
-                shards.submit(partial(store.unshared, *keys) if base else partial(store.extents, *keys), looked)
+                shards.submit(partial(store.unshared, *keys) if base else partial(store.extents, *keys), compared)
             else:
                 done(None)
 
-        def looked(result: int, ranges: Ranges) -> None:
+        def compared(result: int, ranges: Ranges) -> None:
             done(ranges if not result and sure() else None)
 
         if not placement.here:
-            look(0)
+            compare(0)
             return
         # An empty change waits for the earlier ones, and revokes a write lease, which would outlast the snapshot.
-        drained = collect(len(keys), look)
+        drained = collect(len(keys), compare)
         for key in keys:
             queues.enter(key.oid, lambda finish: finish(0), drained)
 
-    def _settled(self, shards: Shards, keys: list[ShardKey]) -> bool:
+    def _stable(self, shards: Shards, keys: list[ShardKey]) -> bool:
         """Whether the local shards are current, and cannot differ from those of the other nodes."""
         recovery = self._primary.recovery
         return self._state.serving and not any(
-            recovery.must_mend(key.oid) or shards.busy(key) or shards.is_gated(key) for key in keys
+            recovery.needs_resync(key.oid) or shards.busy(key) or shards.is_gated(key) for key in keys
         )
 
 
@@ -211,7 +211,7 @@ def object_ranges(placement: Placement, changed: Mapping[int, Ranges]) -> Ranges
 
 
 def _plan(placement: Placement, offset: int, length: int) -> list[ShardRange] | None:
-    parts = placement.scheme.plan_read(offset, length, range(len(placement.holders)))
+    parts = placement.scheme.plan_read(offset, length, range(len(placement.replica_nodes)))
     return None if parts is None else list(parts)
 
 

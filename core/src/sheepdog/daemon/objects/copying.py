@@ -78,11 +78,14 @@ class Copying:
             return False
         of_source = self._placer.placement(source)
         return (
-            bool(of_source.holders)
+            bool(of_source.replica_nodes)
             and of_source.policy == placement.policy
             and of_source.unit_bytes == placement.unit_bytes
             and of_source.shard_bytes == placement.shard_bytes
-            and (placement.identical or len(of_source.holders) == len(placement.holders) == placement.scheme.shards)
+            and (
+                placement.identical
+                or len(of_source.replica_nodes) == len(placement.replica_nodes) == placement.scheme.shards
+            )
         )
 
     def carries(self, data: Buffer, placement: Placement) -> bool:
@@ -99,11 +102,11 @@ class Copying:
         :param data: a write that the copy ``carries``.
         """
         if not placement.identical:
-            self._settle_strips(source, partial(self._settled, oid, source, placement, done))
+            self._resync_shards(source, partial(self._source_resynced, oid, source, placement, done))
             return
         shards = self._primary.shards
         key, write = ShardKey(source, REPLICA), ShardCopy.pack_write(offset, data)
-        sure = self._placer.placement(source).local and source not in self._primary.unsettled.oids
+        sure = self._placer.placement(source).local and source not in self._primary.divergent.oids
         if not sure or shards.is_gated(key):
             self._send(oid, source, 0, placement, done, write)
             return
@@ -111,23 +114,23 @@ class Copying:
             key, lambda result, found: self._send(oid, source, 0 if result else found, placement, done, write)
         )
 
-    def _settle_strips(self, source: int, done: Done) -> None:
+    def _resync_shards(self, source: int, done: Done) -> None:
         """Makes sure that all shards of the source exist and are of one version."""
         recovery = self._primary.recovery
 
-        def mended(result: int) -> None:
+        def resynced(result: int) -> None:
             if result:
                 done(result)
             else:
                 placement = self._placer.placement(source)
                 self._striped.read_computed(source, 0, 1, placement, lambda outcome, _: done(outcome))
 
-        if recovery.must_mend(source):
-            recovery.mend(source, mended)
+        if recovery.needs_resync(source):
+            recovery.request_resync(source, resynced)
         else:
-            mended(0)
+            resynced(0)
 
-    def _settled(self, oid: int, source: int, placement: Placement, done: Done, result: int) -> None:
+    def _source_resynced(self, oid: int, source: int, placement: Placement, done: Done, result: int) -> None:
         if result:
             done(Result.EIO if result == Result.NO_OBJ else result)
         else:
@@ -137,11 +140,11 @@ class Copying:
         fan = self._primary.fan_out(oid, placement, done)
         if fan is None:
             return
-        for index, node in enumerate(placement.holders):
+        for index, node in enumerate(placement.replica_nodes):
             if node != self._state.me.id:
                 message = ShardCopy(
                     oid, source, summary, placement.copies, placement.policy, index, fan.sequence,
-                    self._primary.unsettled.low_water, write,
+                    self._primary.divergent.low_water, write,
                 )  # fmt: skip
                 answered = partial(self._answered, node, fan)
                 self._peers.link(node).request(message, self._state.epoch, answered, patient=True)
@@ -157,7 +160,7 @@ class Copying:
 
     def serve(self, connection: ClientConnection, copy: ShardCopy, answer: Answer) -> None:
         """Serves the primary's request for a copy."""
-        self._primary.unsettled.applied(connection.applied, copy.sequence, copy.oid, copy.low_water)
+        self._primary.divergent.applied(connection.applied, copy.sequence, copy.oid, copy.low_water)
         placement = self._placer.placement(copy.oid, copy.copies, copy.policy)
         if placement.index != copy.index or placement.primary is None:
             answer(Result.NETWORK_ERROR, None)  # the two sheep disagree on the volume for a moment
@@ -196,7 +199,7 @@ class Copying:
             node = primary if summary else of_source.primary
         else:
             key, source_key = ShardKey(oid, index), ShardKey(source, index)
-            node = of_source.holders[index] if index < len(of_source.holders) else None
+            node = of_source.replica_nodes[index] if index < len(of_source.replica_nodes) else None
         epoch, ours = self._state.epoch, node == self._state.me.id
         if node is None or shards.is_gated(key) or (ours and shards.is_gated(source_key)):
             done(Result.NETWORK_ERROR, None)

@@ -12,6 +12,7 @@ from sheepdog.daemon.objects.changed_ranges import ChangedRanges
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.copying import Copying
 from sheepdog.daemon.objects.discards import Discards
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.leases import Leases
 from sheepdog.daemon.objects.missing import Recovery
@@ -21,9 +22,8 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import References
 from sheepdog.daemon.objects.removals import Removals
 from sheepdog.daemon.objects.replica import Replica
-from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
 from sheepdog.daemon.objects.striped import Striped
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.fencing import Fences
@@ -45,7 +45,7 @@ class DataPath:
         peers: PeerPool,
         shards: Shards | None,
         recovery: Recovery,
-        unsettled: Unsettled,
+        divergent: DivergentObjects,
         stats: Stats,
         clock: Clock,
         intents: IntentFile,
@@ -61,8 +61,8 @@ class DataPath:
         self._batcher = batcher
         self._cache = cache = None if shards is None else WriteCache(shards, intents, start, clock.monotonic())
         if cache is not None:
-            unsettled.oids.update(dict.fromkeys(cache.crashed))
-        self.primary = primary = Primary(state, shards, cache, peers, unsettled, recovery)
+            divergent.oids.update(dict.fromkeys(cache.crashed))
+        self.primary = primary = Primary(state, shards, cache, peers, divergent, recovery)
         self.striped = striped = Striped(state, primary, peers, shards, start)
         self.fences = Fences(state, peers, dispatcher, clock)
         self.leases = Leases(state, placer, primary, peers, striped.undo)
@@ -80,8 +80,8 @@ class DataPath:
             state, placer, primary, striped, self.leases, self.fences, peers, shards, batcher, clock, make_changes
         )
         self.objects = ObjectAccess(self.gateway, batcher)
-        self.settler = Settler(state, unsettled, primary, placer, peers, batcher, logs)
-        replica = None if shards is None or cache is None else Replica(state, shards, cache, unsettled, recovery)
+        self.resync_scheduler = ResyncScheduler(state, divergent, primary, placer, peers, batcher, logs)
+        replica = None if shards is None or cache is None else Replica(state, shards, cache, divergent, recovery)
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, batcher)
         self.changed_ranges = ChangedRanges(dispatcher, placer, primary, peers, shards)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
@@ -92,19 +92,19 @@ class DataPath:
         self.primary.tick()
         self.leases.tick()
         self.fences.tick(now)
-        self.settler.tick(now)
+        self.resync_scheduler.tick(now)
         self.gateway.flushes.tick(now)
         if self._cache is not None:
-            self._cache.tick(now, self.primary.unsettled.marked)
+            self._cache.tick(now, self.primary.divergent.marked)
 
     async def close(self) -> None:
         """Makes the cached writes durable. No request may follow."""
         if self._cache is not None:
-            await result_of(self._batcher, partial(self._cache.close, self.primary.unsettled.marked))
+            await result_of(self._batcher, partial(self._cache.close, self.primary.divergent.marked))
 
     @property
     def busy(self) -> bool:
         """Whether something needs a tick soon."""
         retries = self.gateway.parked or self.leases.unreached or self.primary.former.behind
         flushes = self.gateway.flushes.busy or (self._cache is not None and self._cache.busy)
-        return bool(retries) or flushes or self.fences.busy or self.settler.busy
+        return bool(retries) or flushes or self.fences.busy or self.resync_scheduler.busy

@@ -58,11 +58,11 @@ class DirectCreations:
 
     def create(self, batch: Sequence[OrderedChange]) -> None:
         """Each creation succeeds at all nodes, or ends with ``MOVED``."""
-        state, primary, unsettled = self._state, self._primary, self._primary.unsettled
+        state, primary, divergent = self._state, self._primary, self._primary.divergent
         groups: dict[frozenset[PeerLink], list[tuple[OrderedChange, FanOut]]] = {}
         for change in batch:
             placement, done = change.placement, partial(self._ended, change.applied)
-            fan = FanOut(state, unsettled, change.oid, len(placement.holders), done, primary.queues)
+            fan = FanOut(state, divergent, change.oid, len(placement.replica_nodes), done, primary.queues)
             groups.setdefault(placement.replica_set, []).append((change, fan))
         for group in groups.values():
             messages = [(self._message(change, fan), fan.answered) for change, fan in group]
@@ -75,7 +75,7 @@ class DirectCreations:
     def _message(self, change: OrderedChange, fan: FanOut) -> ShardChange:
         return ShardChange(
             Op.CREATE_AND_WRITE_PEER, change.oid, change.offset, change.data, change.placement.copies,
-            sequence=fan.sequence, low_water=self._primary.unsettled.low_water, only_new=True,
+            sequence=fan.sequence, low_water=self._primary.divergent.low_water, only_new=True,
         )  # fmt: skip
 
     def _ended(self, done: Done, result: int) -> None:

@@ -80,7 +80,7 @@ class Discards:
 class _Discard:
     """One discard, which is an exclusive change of its object."""
 
-    __slots__ = ("_discards", "_finish", "_inode", "_oid", "_placement", "_settled")
+    __slots__ = ("_discards", "_finish", "_inode", "_oid", "_placement", "_resynced")
 
     def __init__(self, discards: Discards, oid: int, placement: Placement, finish: Done) -> None:
         self._discards = discards
@@ -88,7 +88,7 @@ class _Discard:
         self._inode = inode_oid(vid_of(oid))
         self._placement = placement
         self._finish = finish
-        self._settled = False
+        self._resynced = False
 
     def start(self, offset: int, length: int) -> None:
         primary, placement = self._discards.primary, self._placement
@@ -108,28 +108,28 @@ class _Discard:
         if result or not is_data(self._oid) or index_of(self._oid) >= MAP_ENTRIES:
             self._end(result)
         else:
-            self._look()
+            self._check_blank()
 
-    def _look(self) -> None:
+    def _check_blank(self) -> None:
         oid, shards, placement = self._oid, self._discards.primary.shards, self._placement
         key = placement.replica if placement.identical else ShardKey(oid, placement.index)
-        shards.submit(partial(shards.store.blank, key), self._looked)
+        shards.submit(partial(shards.store.blank, key), self._blank_checked)
 
-    def _looked(self, result: int, blank: Any) -> None:  # Any: the answer on success
+    def _blank_checked(self, result: int, blank: Any) -> None:  # Any: the answer on success
         primary = self._discards.primary
-        mender = primary.recovery.mender
+        resyncer = primary.recovery.resyncer
         if result or not blank:
             self._end(0)
-        elif self._oid in primary.unsettled.oids and mender is not None and not self._settled:
-            self._settled = True
+        elif self._oid in primary.divergent.oids and resyncer is not None and not self._resynced:
+            self._resynced = True
             # After an interrupted write, another replica may have newer data.
-            mender.settle(self._oid, lambda outcome: self._end(0) if outcome else self._look())
+            resyncer.resync(self._oid, lambda outcome: self._end(0) if outcome else self._check_blank())
         elif self._placement.identical:
             self._make_hole()
         else:
-            self._look_at_strips(0)
+            self._check_shards(0)
 
-    def _look_at_strips(self, offset: int) -> None:
+    def _check_shards(self, offset: int) -> None:
         length = min(PART_BYTES, self._placement.object_bytes - offset)
         if not length:
             self._make_hole()
@@ -139,7 +139,7 @@ class _Discard:
             if result or bytes(data) != bytes(length):  # compares at the speed of memory
                 self._end(0)
             else:
-                self._look_at_strips(offset + length)
+                self._check_shards(offset + length)
 
         self._discards.striped.read_alone(self._oid, offset, length, self._placement, read)
 

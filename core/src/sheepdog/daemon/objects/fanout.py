@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.queues import Done, ObjectQueues
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.retries import RETRYABLE, as_of, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.wire.header import Response
@@ -20,12 +20,12 @@ class FanOut:
     have made the change anyway. If no retry follows, the other nodes mark the object too before ``done``.
     """
 
-    __slots__ = ("_done", "_epoch", "_found", "_left", "_oid", "_queues", "_result", "_state", "_unsettled", "sequence")
+    __slots__ = ("_divergent", "_done", "_epoch", "_found", "_left", "_oid", "_queues", "_result", "_state", "sequence")
 
     def __init__(
         self,
         state: SheepState,
-        unsettled: Unsettled,
+        divergent: DivergentObjects,
         oid: int,
         count: int,
         done: Done,
@@ -37,14 +37,14 @@ class FanOut:
         """
         self._state = state
         self._epoch = state.epoch
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._queues = queues
         self._oid = oid
         self._left = count
         self._done = done
         self._result = 0
         self._found = False  # some node has the object
-        self.sequence = unsettled.begin(oid)
+        self.sequence = divergent.begin(oid)
 
     def answered(self, response: Response) -> None:
         """Records the response of another sheep."""
@@ -64,7 +64,7 @@ class FanOut:
     def stored(self, result: int, _: object = None) -> None:
         """Records the result of the local store."""
         if result == Result.NO_SPACE:
-            self._unsettled.refused.add(self._oid)
+            self._divergent.refused.add(self._oid)
         self.answered(Response(as_of(self._epoch, self._state.epoch, result)))
 
     def made_here(self) -> None:
@@ -85,10 +85,10 @@ class FanOut:
         self._end(result, unchanged)
 
     def _end(self, result: int, complete: bool) -> None:
-        self._unsettled.end(self.sequence, complete)
+        self._divergent.end(self.sequence, complete)
         if self._queues is not None:
             self._queues.leave(self._oid)
         if complete or result in RETRYABLE:
             self._done(result)
         else:
-            self._unsettled.spread(self._oid, partial(self._done, result))
+            self._divergent.spread(self._oid, partial(self._done, result))

@@ -192,7 +192,7 @@ class Flushes:
             if len(intact) == len(nodes):
                 continue
             returned = any(node in verifiers and node not in intact for node in nodes)
-            stays = any(node in self._placer.placement(oid).holders for node in intact)
+            stays = any(node in self._placer.placement(oid).replica_nodes for node in intact)
             if stays and not (returned and view.stops != self._stops):
                 continue
             if returned:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.moves import moves
@@ -27,11 +27,11 @@ UNKNOWN = Ring(())  # stands for rings of which nothing is known here
 class FormerReplicas:
     """Tracks the former replica nodes of the objects whose primary is this sheep."""
 
-    def __init__(self, state: SheepState, peers: PeerPool, unsettled: Unsettled, *, stores: bool) -> None:
+    def __init__(self, state: SheepState, peers: PeerPool, divergent: DivergentObjects, *, stores: bool) -> None:
         """:param stores: this sheep has a store; otherwise it is never a primary."""
         self._state = state
         self._peers = peers
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._ring = state.ring
         self._former: list[Ring] = []  # older rings
         self.behind: dict[NodeId, None] = {}
@@ -77,11 +77,12 @@ class FormerReplicas:
 
     def may_serve(self, oid: int, placement: Placement) -> bool:
         """Whether a former replica node may still answer reads of the object."""
-        behind = [node for node in self.behind if node not in placement.holders]
+        behind = [node for node in self.behind if node not in placement.replica_nodes]
         if not behind:
             return False  # a present replica node responds to the change only when it has reached this epoch
         served = any(
-            not ring.storage or any(node in behind for node in placement.holders_in(ring)) for ring in self._former
+            not ring.storage or any(node in behind for node in placement.replica_nodes_in(ring))
+            for ring in self._former
         )
         if served and not self._asked:
             self.ask()
@@ -90,7 +91,7 @@ class FormerReplicas:
     def ask(self) -> None:
         """Sends each of these sheep a request, because every response carries its sender's epoch."""
         self._asked = True
-        message = LowWater(self._unsettled.low_water)
+        message = LowWater(self._divergent.low_water)
         for node in list(self.behind):
             if node not in self._asking:
                 self._asking.add(node)

@@ -105,7 +105,7 @@ class Gateway:
         return (
             placement.local
             and self.shards is not None
-            and (placement.here or (oid not in self.in_flight and oid not in self.primary.unsettled.oids))
+            and (placement.here or (oid not in self.in_flight and oid not in self.primary.divergent.oids))
         )
 
     # ---- changes
@@ -330,7 +330,7 @@ class Gateway:
         strict = self.state.flags & ClusterFlag.STRICT and change.opcode != FORWARD_REMOVE
         if change.checked and not self.placer.writable(change.oid):
             change.finish(Result.READONLY, None)
-        elif not placement.holders or (strict and placement.short):
+        elif not placement.replica_nodes or (strict and placement.short):
             change.finish(Result.HALT, None)
         else:
             return placement
@@ -455,7 +455,7 @@ class _Submitted(Operation):
         self.running = False
         if not result:
             if self.view is not None:
-                self.gateway.flushes.cached(self.oid, self.view, self.placement.holders)
+                self.gateway.flushes.cached(self.oid, self.view, self.placement.replica_nodes)
             self.finish(0, None)
         elif not (self.placement.identical or result in (MOVED, Result.NO_OBJ) or result in RETRYABLE):
             # Some shards may have the change. This read has the primary roll it back, before another client sees it.

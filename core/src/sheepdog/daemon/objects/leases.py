@@ -15,7 +15,7 @@ At every moment of an epoch exactly one sheep orders an object:
   the nodes in the new epoch refuse its changes, and no change is complete without all nodes.
 * A fence at a primary (see ``fencing``) lets a new client of the gateway write only after the older requests that other
   sheep have sent there. These may wait for a lease, so the gateway first abandons all its leases from that primary.
-* The undo records of an erasure-coded object are handed over (``StripUndo.hand_over``) before a lease begins and before
+* The undo records of an erasure-coded object are handed over (``ShardUndo.hand_over``) before a lease begins and before
   it ends, so that no sheep builds on a change that the other one left half-way. If an epoch ends such a lease, it has
   *lapsed*: it stays in the queue, and the records are handed over when another change wants the object.
 
@@ -29,7 +29,7 @@ from functools import partial
 
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.striped_undo import StripUndo
+from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -88,13 +88,13 @@ class _Lease:
 class _ShardLease(_Lease):
     """A lease of an erasure-coded object."""
 
-    __slots__ = ("holders", "lapsed", "returning")
+    __slots__ = ("lapsed", "replica_nodes", "returning")
 
     def __init__(
-        self, leases: Leases, oid: int, link: PeerLink, number: int, finish: Answer, holders: tuple[NodeId, ...]
+        self, leases: Leases, oid: int, link: PeerLink, number: int, finish: Answer, replica_nodes: tuple[NodeId, ...]
     ) -> None:
         super().__init__(leases, oid, link, number, finish)
-        self.holders: tuple[NodeId, ...] | None = holders  # None if the nodes may have changed since
+        self.replica_nodes: tuple[NodeId, ...] | None = replica_nodes  # None if the nodes may have changed since
         self.lapsed = False
         self.returning = False
 
@@ -106,21 +106,21 @@ class _ShardLease(_Lease):
 
     def lapse(self, placement: Placement | None) -> None:
         self.lapsed = True
-        if placement is None or placement.holders != self.holders:
-            self.holders = None
+        if placement is None or placement.replica_nodes != self.replica_nodes:
+            self.replica_nodes = None
         if self.wanted or (placement is not None and not placement.here):
             self.back()
 
     def back(self) -> None:
         if not self.returning:
             self.returning = True
-            self.leases.hand_over(self.oid, self.holders, lambda _: self.leases.ended(self))
+            self.leases.hand_over(self.oid, self.replica_nodes, lambda _: self.leases.ended(self))
 
 
 class Leases:
     """The write leases that one storage node holds, and those that it has granted."""
 
-    def __init__(self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool, undo: StripUndo) -> None:
+    def __init__(self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool, undo: ShardUndo) -> None:
         self._undo = undo
         self.state = state
         self._placer = placer
@@ -237,7 +237,7 @@ class Leases:
                 done(Result.NETWORK_ERROR if Result.NETWORK_ERROR in results else 0)
 
         for link in links:
-            link.request(LowWater(self._primary.unsettled.low_water), self.state.epoch, answered)
+            link.request(LowWater(self._primary.divergent.low_water), self.state.epoch, answered)
         if not links:
             done(0)
 
@@ -257,8 +257,8 @@ class Leases:
     def _refusal(self, oid: int, placement: Placement) -> int:
         """The result code that refuses the lease now, or 0 if it can be granted."""
         primary = self._primary
-        mends = not placement.identical and primary.recovery.must_mend(oid)
-        if mends or primary.former.behind or oid in primary.unsettled.oids:
+        needs_resync = not placement.identical and primary.recovery.needs_resync(oid)
+        if needs_resync or primary.former.behind or oid in primary.divergent.oids:
             return Result.NETWORK_ERROR
         return primary.refusal(oid, placement)
 
@@ -273,7 +273,7 @@ class Leases:
                 return
             terms = (self, oid, self._peers.link(lessee), number, finish)
             lease = self._granted[oid] = (
-                _Lease(*terms) if placement.identical else _ShardLease(*terms, placement.holders)
+                _Lease(*terms) if placement.identical else _ShardLease(*terms, placement.replica_nodes)
             )
             self._primary.queues.yield_to_others(oid, lease.revoke)
             if len(self._granted) > GRANTED_MAX:
@@ -282,25 +282,25 @@ class Leases:
         if placement.identical or self._refusal(oid, placement):
             begin(0)
         else:
-            self.hand_over(oid, placement.holders, begin)
+            self.hand_over(oid, placement.replica_nodes, begin)
 
-    def hand_over(self, oid: int, holders: tuple[NodeId, ...] | None, done: Answer) -> None:
-        """As ``StripUndo.hand_over``. If that fails, the object is resynced before its next change.
+    def hand_over(self, oid: int, replica_nodes: tuple[NodeId, ...] | None, done: Answer) -> None:
+        """As ``ShardUndo.hand_over``. If that fails, the object is resynced before its next change.
 
-        ``holders`` are the object's nodes, or ``None`` if they have changed. All members are asked then.
+        ``replica_nodes`` are the object's nodes, or ``None`` if they have changed. All members are asked then.
         """
 
         def handed(result: int) -> None:
             if result:
-                self._primary.unsettled.oids[oid] = None
+                self._primary.divergent.oids[oid] = None
             done(result)
 
         if self.state.status is not ClusterStatus.OK or not (placement := self._placer.placement(oid)).here:
             handed(Result.OLD_NODE_VER)
-        elif holders is None:
+        elif replica_nodes is None:
             self._undo.resolve(oid, placement.scheme.shards_to_read, handed)
         else:
-            self._undo.hand_over(oid, holders, handed)
+            self._undo.hand_over(oid, replica_nodes, handed)
 
     @property
     def granted(self) -> int:

@@ -14,7 +14,7 @@ def part_of(content: Buffer, offset: int, length: int) -> bytes:
     return bytes(memoryview(content)[offset : offset + length]).ljust(length, b"\0")
 
 
-class Mender(Protocol):
+class Resyncer(Protocol):
     """Resyncs and rebuilds the shards of an object, at its primary."""
 
     no_room: set[int]
@@ -23,7 +23,7 @@ class Mender(Protocol):
     def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
         """Reads an erasure-coded object from wherever its shards are, as part of an exclusive change."""
 
-    def settle(self, oid: int, done: Callable[[int], None]) -> None:
+    def resync(self, oid: int, done: Callable[[int], None]) -> None:
         """Resyncs the object, so that all its nodes have the same version, as part of an exclusive change."""
 
 
@@ -31,7 +31,7 @@ class Recovery(Protocol):
     """Fetches the shards that belong on this node, and knows which ones cannot be found."""
 
     @property
-    def mender(self) -> Mender | None:
+    def resyncer(self) -> Resyncer | None:
         """None without a store."""
 
     def may_find(self, oid: int) -> bool:
@@ -43,16 +43,16 @@ class Recovery(Protocol):
     def fetch(self, oid: int, index: int, done: Callable[[int], None]) -> None:
         """Fetches the shard from any node that has it. The result is NO_OBJ if none has."""
 
-    def look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
+    def read_remote(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
         """Reads a replicated object for which ``fetch`` found no space, and calls ``done(result, content)``."""
 
-    def must_mend(self, oid: int) -> bool:
+    def needs_resync(self, oid: int) -> bool:
         """Whether shards of the object may be missing or divergent, so that it needs a resync before a change."""
 
     def hurried(self, oid: int, done: Callable[..., None]) -> Callable[..., None]:
         """Wraps ``done`` of a guest's request. Until it is called, the object's rebuild is not throttled."""
 
-    def mend(self, oid: int, done: Callable[[int], None]) -> None:
+    def request_resync(self, oid: int, done: Callable[[int], None]) -> None:
         """Has the object's primary restore all its shards on the nodes where they belong."""
 
     def serve(self, key: ShardKey, request: Request, answer: Callable[[int, Any, bytes], None]) -> None:

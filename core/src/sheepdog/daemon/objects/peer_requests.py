@@ -1,7 +1,7 @@
 """The object requests that other sheep send: to this sheep as a primary, and as a node with a replica or shard.
 
 Such a request is served only in its own epoch. An older one is refused, and a newer one waits until this sheep gets
-there. Each connection logs the changes that it applied until they are known to be complete (see ``unsettled``).
+there. Each connection logs the changes that it applied until they are known to be complete (see ``divergent``).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class PeerRequests:
         self._placer = gateway.placer
         self._fences = gateway.fences
         self._recovery = gateway.recovery
-        self._unsettled = gateway.primary.unsettled
+        self._divergent = gateway.primary.divergent
         self._undo = gateway.striped.undo
         self._replica = replica
         self._copying = copying
@@ -158,7 +158,7 @@ class PeerRequests:
                 connection.reply(request, Result.NETWORK_ERROR)
 
     def _low_water(self, connection: ClientConnection, request: Request) -> None:
-        self._unsettled.applied(connection.applied, 0, 0, messages.LowWater.of(request).low_water)
+        self._divergent.applied(connection.applied, 0, 0, messages.LowWater.of(request).low_water)
         connection.reply(request, 0)
 
     def _recovery_point(self, connection: ClientConnection, request: Request) -> None:
@@ -202,7 +202,7 @@ class PeerRequests:
 
         def fetched(result: int) -> None:
             if result == Result.NO_SPACE:
-                recovery.look(key.oid, seen)
+                recovery.read_remote(key.oid, seen)
             elif result:
                 respond(result, None)
             else:
@@ -233,17 +233,17 @@ class PeerRequests:
         write = messages.ReplicaWrite.of(request)
         batch = ((request.id, key, write.offset, write.data, write.sequence, write.low_water),)
         self._replica.write(
-            connection, batch, lambda _, result, data: respond(result, data), lent=False, cached=write.cached
+            connection, batch, lambda _, result, data: respond(result, data), borrowed=False, cached=write.cached
         )
 
     def _write_shard(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         key, change = self._key(request), messages.ShardChange.of(request)
-        self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
+        self._divergent.applied(connection.applied, change.sequence, change.oid, change.low_water)
         pieces = unpack_pieces(change.data) if change.opcode == own.STRIP_WRITE else ((change.offset, change.data),)
         if pieces is None or key.index == REPLICA:
             respond(Result.INVALID_PARMS, None)
             return
-        nodes = self._placer.placement(change.oid, change.copies, change.policy).holders
+        nodes = self._placer.placement(change.oid, change.copies, change.policy).replica_nodes
         self._undo.write(
             key, pieces, change.sequence, change.sender_start, change.low_water, nodes, respond,
             discards=change.discards,
@@ -259,7 +259,7 @@ class PeerRequests:
         if change.only_new and not self._gateway.primary.is_quiet(change.oid):
             respond(Result.AGAIN, None)
             return
-        self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
+        self._divergent.applied(connection.applied, change.sequence, change.oid, change.low_water)
         size = max(placement.shard_bytes if change.policy else placement.object_bytes, change.offset + len(change.data))
         self._undo.forget(change.oid)
         if change.base:
@@ -282,7 +282,7 @@ class PeerRequests:
             removals.order([key.oid for key in keys], lambda result: respond(result, None))
             return
         for key in keys:
-            self._unsettled.settled(key.oid)
+            self._divergent.resynced(key.oid)
             self._undo.forget(key.oid)
         if batch is None:
             self._shards.remove(keys[0], respond)
@@ -358,9 +358,9 @@ class PeerRequests:
     def _resync(self, _: ClientConnection, request: Request, respond: Done) -> None:
         resync = messages.Resync.of(request)
         if resync.divergent:
-            self._unsettled.oids[request.oid] = None
-            self._unsettled.remarked.add(request.oid)
-        self._gateway.primary.settle(request.oid, lambda result: respond(result, None), if_needed=resync.if_needed)
+            self._divergent.oids[request.oid] = None
+            self._divergent.remarked.add(request.oid)
+        self._gateway.primary.resync_here(request.oid, lambda result: respond(result, None), if_needed=resync.if_needed)
 
     def _grant_lease(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         lease, lessee = messages.LeaseRequest.of(request), self._fences.sender(connection)

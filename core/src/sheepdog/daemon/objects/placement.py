@@ -24,7 +24,7 @@ CACHE_MAX = 1 << 16
 SchemeOf = Callable[[int, int], RedundancyScheme]  # policy byte, number of shards
 
 
-class Holders(NamedTuple):
+class ReplicaNodes(NamedTuple):
     """The nodes of an object, in order. Many objects share one instance, because comparing node ids is slow."""
 
     nodes: tuple[Node, ...]
@@ -35,7 +35,7 @@ class Holders(NamedTuple):
     replica_set: frozenset[PeerLink]  # equal for the same other nodes, in whatever order
 
     @classmethod
-    def of(cls, nodes: tuple[Node, ...], me: NodeId, peers: PeerPool) -> Holders:
+    def of(cls, nodes: tuple[Node, ...], me: NodeId, peers: PeerPool) -> ReplicaNodes:
         ids = tuple(node.id for node in nodes)
         others = tuple(node for node in ids if node != me)
         links = tuple(map(peers.link, others))
@@ -46,9 +46,28 @@ class Placement:
     """The nodes of one object in one ring, with the derived values that every request needs."""
 
     __slots__ = (
-        "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "placed_as",
-        "placing", "policy", "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes",
-        "short", "unit_bytes", "writes_well",
+        "copies",
+        "here",
+        "identical",
+        "index",
+        "links",
+        "local",
+        "object_bytes",
+        "others",
+        "placed_as",
+        "placing",
+        "policy",
+        "primary",
+        "primary_link",
+        "replica",
+        "replica_nodes",
+        "replica_set",
+        "ring",
+        "scheme",
+        "shard_bytes",
+        "short",
+        "unit_bytes",
+        "writes_well",
     )  # fmt: skip
 
     def __init__(
@@ -56,7 +75,7 @@ class Placement:
         oid: int,
         placing: Placing,
         ring: Ring,
-        holders: Holders,
+        replica_nodes: ReplicaNodes,
         scheme: RedundancyScheme,
         bytes_: int,
         striped_bytes: int,
@@ -66,7 +85,7 @@ class Placement:
         self.replica = ShardKey(oid, REPLICA)  # the key of a replica
         self.placing = placing
         self.placed_as = placing.placement_oid(oid)  # equal for objects that are always placed together
-        _, self.holders, self.index, self.others, self.links, self.replica_set = holders
+        _, self.replica_nodes, self.index, self.others, self.links, self.replica_set = replica_nodes
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
@@ -74,14 +93,14 @@ class Placement:
         self.object_bytes = bytes_
         self.shard_bytes = bytes_ if scheme.identical else scheme.shard_bytes(striped_bytes)  # of each shard's file
         self.local = self.index >= 0  # a shard belongs here
-        self.primary = self.holders[0] if self.holders else None
+        self.primary = self.replica_nodes[0] if self.replica_nodes else None
         self.here = self.index == 0  # we are the primary
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
-        self.short = len(self.holders) < scheme.shards  # fewer zones than copies
+        self.short = len(self.replica_nodes) < scheme.shards  # fewer zones than copies
         self.writes_well = False  # the last small write to our copy succeeded; no promise for the next one
 
-    def holders_in(self, ring: Ring, copies: int = 0) -> tuple[NodeId, ...]:
+    def replica_nodes_in(self, ring: Ring, copies: int = 0) -> tuple[NodeId, ...]:
         """The nodes of the object under another ring, and with ``copies`` for another number of replicas."""
         return tuple(node.id for node in self.placing.nodes_of(ring, self.replica.oid, copies or self.copies))
 
@@ -125,7 +144,9 @@ class Placer:
         self._scheme_of = scheme_of
         self._ring: Ring | None = None
         self._cache: dict[int, tuple[Placement, tuple[int, ...]]] = {}
-        self._holders: dict[tuple[int, ...], Holders] = {}  # by the identities of the nodes, which the value keeps
+        self._replica_nodes: dict[
+            tuple[int, ...], ReplicaNodes
+        ] = {}  # by the identities of the nodes, which the value keeps
         self._plain = PlainObjects(self, state.ring, state.vdis)
 
     def placement(self, oid: int, copies: int = 0, policy: int = 0) -> Placement:
@@ -136,7 +157,7 @@ class Placer:
         state = self._state
         ring = state.ring
         if ring is not self._ring or len(self._cache) > CACHE_MAX:
-            self._cache, self._holders = {}, {}
+            self._cache, self._replica_nodes = {}, {}
             self._ring = ring
         known = state.vdis.schemes.get(oid >> VID_SHIFT & VID_MASK)
         entry, placing = self._cache.get(oid), state.vdis.placing
@@ -155,12 +176,12 @@ class Placer:
             policy = 0
         scheme = scheme_for(oid, self._scheme_of(policy, copies), unit_shift)
         nodes = placing.nodes_of(ring, oid, scheme.shards)
-        holders = self._holders.get(identities := tuple(map(id, nodes)))
-        if holders is None:
-            holders = self._holders[identities] = Holders.of(nodes, state.me.id, self._peers)
+        replica_nodes = self._replica_nodes.get(identities := tuple(map(id, nodes)))
+        if replica_nodes is None:
+            replica_nodes = self._replica_nodes[identities] = ReplicaNodes.of(nodes, state.me.id, self._peers)
         # Every shard has the size of a data object's shard, even for attributes, which are smaller.
         sizes = object_bytes(oid, shift), 1 << shift, unit_of(oid, unit_shift)
-        made = Placement(oid, placing, ring, holders, scheme, *sizes)
+        made = Placement(oid, placing, ring, replica_nodes, scheme, *sizes)
         self._cache[oid] = (made, asked)
         return made
 

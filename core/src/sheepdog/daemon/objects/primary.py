@@ -16,12 +16,12 @@ from functools import partial
 from typing import Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.former_replicas import FormerReplicas
 from sheepdog.daemon.objects.missing import Recovery
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.queues import Done, ObjectQueues
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import Answer, PeerLink, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
@@ -89,17 +89,17 @@ class Primary:
         shards: Shards | None,
         cache: WriteCache | None,
         peers: PeerPool,
-        unsettled: Unsettled,
+        divergent: DivergentObjects,
         recovery: Recovery,
     ) -> None:
         self._state = state
         self._shards = shards
         self.cache = cache
         self._peers = peers
-        self.unsettled = unsettled
+        self.divergent = divergent
         self.recovery = recovery
         self.queues = ObjectQueues()
-        self.former = FormerReplicas(state, peers, unsettled, stores=shards is not None)
+        self.former = FormerReplicas(state, peers, divergent, stores=shards is not None)
         self.leased: set[int] = set()
         """Objects of other primaries whose write leases this sheep has."""
         self._unsent: list[tuple[Message, Answer]] = []  # writes of the present batch that go to the same nodes
@@ -132,7 +132,7 @@ class Primary:
 
     def is_quiet(self, oid: int) -> bool:
         """Whether the object has no running or incomplete change here and no lease, and recovery will not fetch it."""
-        if oid in self.queues or oid in self.unsettled.oids:
+        if oid in self.queues or oid in self.divergent.oids:
             return False
         return not (self.former.behind or self.recovery.may_find(oid))
 
@@ -142,7 +142,7 @@ class Primary:
         if refused := self.refusal(oid, placement):
             done(refused)
             return None
-        return FanOut(self._state, self.unsettled, oid, len(placement.holders), done)
+        return FanOut(self._state, self.divergent, oid, len(placement.replica_nodes), done)
 
     # ---- replicated objects
 
@@ -155,9 +155,9 @@ class Primary:
         :param queued: the writes are parts of changes that are running in their objects' queues.
         :param fetched: the local replicas were missing, and have just been fetched.
         """
-        state, unsettled, queues = self._state, self.unsettled, self.queues
-        look = new_look() if len(batch) > 1 else None
-        lone = look is None and not queued and not unsettled.in_flight
+        state, divergent, queues = self._state, self.divergent, self.queues
+        file_check = new_look() if len(batch) > 1 else None
+        lone = file_check is None and not queued and not divergent.in_flight
         for write in batch:
             oid, offset, data, placement, done = write.oid, write.offset, write.data, write.placement, write.applied
             shards, key = self._shards if placement.local else None, placement.replica
@@ -182,8 +182,8 @@ class Primary:
             overlapped = lone and placement.writes_well
             if overlapped:
                 done = partial(_after_overlap, placement, done)
-            fan = FanOut(state, unsettled, oid, len(placement.holders), done, None if queued else queues)
-            result = 0 if shards is None else None if overlapped else shards.try_write(key, offset, data, look)
+            fan = FanOut(state, divergent, oid, len(placement.replica_nodes), done, None if queued else queues)
+            result = 0 if shards is None else None if overlapped else shards.try_write(key, offset, data, file_check)
             if result is None and self.recovery.has_no_room(key):
                 result = (
                     Result.NO_OBJ
@@ -195,7 +195,7 @@ class Primary:
             if self._unsent_to is not None and self._unsent_to.replica_set != placement.replica_set:
                 self._send()
             self._unsent_to = placement
-            message = ReplicaWrite(oid, offset, data, placement.copies, fan.sequence, unsettled.low_water, write.cached)
+            message = ReplicaWrite(oid, offset, data, placement.copies, fan.sequence, divergent.low_water, write.cached)
             self._unsent.append((message, fan.answered))
             if shards is None:
                 continue
@@ -251,7 +251,7 @@ class Primary:
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
         """Turns a range of an existing object into zeros that need no space, as part of an exclusive change."""
         if fan := self.fan_out(oid, placement, done):
-            message = ReplicaDiscard(oid, offset, length, placement.copies, fan.sequence, self.unsettled.low_water)
+            message = ReplicaDiscard(oid, offset, length, placement.copies, fan.sequence, self.divergent.low_water)
             self._peers.broadcast(placement.links, self._state.epoch, ((message, fan.answered),))
             self.shards.discard(placement.replica, offset, length, fan.stored)
 
@@ -261,7 +261,7 @@ class Primary:
         if fan := self.fan_out(oid, placement, done):
             message = ShardChange(
                 Op.CREATE_AND_WRITE_PEER, oid, offset, data, placement.copies, placement.policy,
-                sequence=fan.sequence, low_water=self.unsettled.low_water, reserves=reserves,
+                sequence=fan.sequence, low_water=self.divergent.low_water, reserves=reserves,
             )  # fmt: skip
             self._peers.broadcast(placement.links, self._state.epoch, ((message, fan.answered),))
             size = max(placement.object_bytes, offset + len(data))
@@ -276,8 +276,8 @@ class Primary:
 
         def finish(result: int) -> None:
             if result not in RETRYABLE:
-                self.unsettled.settled(oid)
-            done(Result.NO_OBJ if len(missing) == len(placement.holders) and not result else result)
+                self.divergent.resynced(oid)
+            done(Result.NO_OBJ if len(missing) == len(placement.replica_nodes) and not result else result)
 
         fan = self.fan_out(oid, placement, finish)
         if fan is None:
@@ -291,36 +291,36 @@ class Primary:
 
         placement.writes_well = False
         links = iter(placement.links)
-        for index in range(len(placement.holders)):
+        for index in range(len(placement.replica_nodes)):
             if index == placement.index:
                 key = ShardKey(oid, REPLICA if placement.identical else index)
                 self.shards.remove(key, lambda result, _: fan.stored(gone(result)))
             else:
-                message = ShardRemoval(oid, index, placement.policy, self.unsettled.low_water)
+                message = ShardRemoval(oid, index, placement.policy, self.divergent.low_water)
                 next(links).request(message, self._state.epoch, lambda said: fan.answered(Response(gone(said.result))))
 
-    def settle(self, oid: int, done: Done, *, if_needed: bool = False) -> None:
-        """Waits for the object's changes, and then resyncs it (see ``recovery.settle``).
+    def resync_here(self, oid: int, done: Done, *, if_needed: bool = False) -> None:
+        """Waits for the object's changes, and then resyncs it (see ``recovery.resyncer``).
 
         :param if_needed: the versions are compared only if a change has failed, or the epoch is not clean yet.
         """
 
         def start(finish: Done) -> None:
-            mender = self.recovery.mender
-            if if_needed and not self.recovery.must_mend(oid):
+            resyncer = self.recovery.resyncer
+            if if_needed and not self.recovery.needs_resync(oid):
                 finish(0)
-            elif mender is None:
+            elif resyncer is None:
                 finish(Result.OLD_NODE_VER)
             else:
-                mender.settle(oid, finish)
+                resyncer.resync(oid, finish)
 
         self.queues.enter(oid, start, done)
 
     def resync(self, oid: int, placer: Placer, done: Done, *, if_needed: bool = False) -> None:
-        """As ``settle``, at whichever sheep is the primary of the object."""
+        """As ``resync_here``, at whichever sheep is the primary of the object."""
         link = placer.placement(oid).primary_link
         if link is None:
-            self.settle(oid, done, if_needed=if_needed)
+            self.resync_here(oid, done, if_needed=if_needed)
         else:
             message = Resync(oid, False, if_needed)
             link.request(message, self._state.epoch, lambda response: done(response.result), patient=True)
@@ -329,7 +329,7 @@ class Primary:
         """Sends the low-water mark to nodes that no later change has carried it to, and polls former replica nodes."""
         if self.former.behind:
             self.former.ask()
-        low_water = self.unsettled.low_water
+        low_water = self.divergent.low_water
         for link in self._peers.links():
             earlier, link.told_at_tick = link.told_at_tick, link.told
             if link.told != earlier and not link.idle:

@@ -139,13 +139,13 @@ class Read(Operation):
 
     def _striped_done(self, result: int, data: Any) -> None:  # Any: the bytes on success
         recovery = self.gateway.recovery
-        if result == Result.NO_OBJ and recovery.must_mend(self.oid):
+        if result == Result.NO_OBJ and recovery.needs_resync(self.oid):
             # After a change of members shards may still be where they belonged before.
-            recovery.mend(self.oid, recovery.hurried(self.oid, self._mended))
+            recovery.request_resync(self.oid, recovery.hurried(self.oid, self._resynced))
         else:
             self.ended(self.epoch, result, data)
 
-    def _mended(self, result: int) -> None:
+    def _resynced(self, result: int) -> None:
         if result and result != Result.NO_SPACE:
             self.ended(self.epoch, result, None)
         else:
@@ -200,7 +200,7 @@ class Read(Operation):
             self.trying = 0
             self._local()
         elif result == Result.NO_SPACE:
-            recovery.look(self.oid, self._seen)
+            recovery.read_remote(self.oid, self._seen)
         else:
             self.ended(self.epoch, result, None)
 

@@ -82,7 +82,7 @@ class Removals:
         except Exception as error:  # of a redundancy plugin
             failure_result(error, f"placing oid={oid:016x}")
             return None
-        return placement if placement.holders and self._state.serving else None
+        return placement if placement.replica_nodes and self._state.serving else None
 
     def _send(self, link: PeerLink, message: BatchRemoval, done: Done) -> None:
         link.request(message, self._state.epoch, lambda response: done(response.result))
@@ -141,7 +141,7 @@ class Removals:
                 if failed:
                     primary.remove_now(placement.replica.oid, placement, done)
                 else:
-                    primary.unsettled.settled(placement.replica.oid)
+                    primary.divergent.resynced(placement.replica.oid)
                     done(0)
 
         ended = collect(1 + len(elsewhere), finish)

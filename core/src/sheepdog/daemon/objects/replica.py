@@ -16,8 +16,8 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.missing import Recovery
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
@@ -47,31 +47,31 @@ class Replica:
     """Applies the changes that primaries send to this storage node."""
 
     def __init__(
-        self, state: SheepState, shards: Shards, cache: WriteCache, unsettled: Unsettled, recovery: Recovery
+        self, state: SheepState, shards: Shards, cache: WriteCache, divergent: DivergentObjects, recovery: Recovery
     ) -> None:
         self._state = state
         self._shards = shards
         self._cache = cache
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._recovery = recovery
         self._held: dict[ShardKey, list[_HeldWrite]] = {}
 
     def write(
-        self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, lent: bool, cached: bool
+        self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, borrowed: bool, cached: bool
     ) -> None:
         """Writes to local replicas. The requests are of the current epoch.
 
-        With ``lent``, the data lies in a receive buffer, and is valid only during this call.
+        With ``borrowed``, the data lies in a receive buffer, and is valid only during this call.
 
         :param cached: the writes may be acknowledged before they are durable.
         """
         shards, held = self._shards, self._held
         self._note(connection, batch)
-        look = new_look() if len(batch) > 1 else None
+        file_check = new_look() if len(batch) > 1 else None
         made: list[int] = []
         keys: list[ShardKey] = []  # of the writes that wait for a flush
         for id_, key, offset, data, _, _ in batch:
-            result = None if held and key in held else shards.try_write(key, offset, data, look)
+            result = None if held and key in held else shards.try_write(key, offset, data, file_check)
             if result == 0:
                 made.append(id_)
                 if cached and self._cache.accepts(key[0]):
@@ -80,7 +80,7 @@ class Replica:
                     keys.append(key)
                 continue
             done = partial(respond, (id_,))
-            write = _HeldWrite(connection, self._state.epoch, key, offset, bytes(data) if lent else data, done)
+            write = _HeldWrite(connection, self._state.epoch, key, offset, bytes(data) if borrowed else data, done)
             if result is None:
                 self._write_later(write, cached)
             else:
@@ -115,11 +115,11 @@ class Replica:
 
     def _note(self, connection: ClientConnection, batch: Sequence[Incoming]) -> None:
         numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
-        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
+        self._divergent.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
 
     def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
         """Turns a range of a replica into zeros. If the replica must still be fetched, this is a write of zeros."""
-        self._unsettled.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)
+        self._divergent.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)
         key, epoch = ShardKey(discard.oid, REPLICA), self._state.epoch
 
         def ended(result: int, _: object = None) -> None:

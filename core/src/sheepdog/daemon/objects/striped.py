@@ -30,7 +30,7 @@ from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.primary import MOVED, Primary
 from sheepdog.daemon.objects.queues import Done
-from sheepdog.daemon.objects.striped_undo import BORROWED, StripUndo
+from sheepdog.daemon.objects.striped_undo import BORROWED, ShardUndo
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, collect, worse
 from sheepdog.daemon.state import SheepState
@@ -67,7 +67,7 @@ class Striped:
         self._primary = primary
         self._peers = peers
         self._shards = shards
-        self.undo = StripUndo(state, primary.unsettled, peers, shards, start)
+        self.undo = ShardUndo(state, primary.divergent, peers, shards, start)
 
     # ---- reads
 
@@ -76,7 +76,7 @@ class Striped:
 
         It also serves reads of a possibly divergent object, so that no client sees a change that is then rolled back.
         """
-        if oid in self._primary.unsettled.oids:
+        if oid in self._primary.divergent.oids:
             self.read_computed(oid, offset, length, placement, done)
             return
         self._read(oid, offset, length, placement, done, compute=False)
@@ -94,7 +94,7 @@ class Striped:
             else:
                 done(0, data)
 
-        self.read_strip(oid, part, placement, read)
+        self.read_shard(oid, part, placement, read)
 
     def read_computed(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
         """As ``read``, but the primary computes the bytes from any sufficient shards, in an exclusive change.
@@ -114,7 +114,7 @@ class Striped:
             placement.primary_link.request(message, self._state.epoch, answered)
             return
         found: list[Any] = []  # Any: the bytes on success
-        if self._primary.recovery.must_mend(oid):
+        if self._primary.recovery.needs_resync(oid):
             done = self._primary.recovery.hurried(oid, done)
 
         def start(finish: Done) -> None:
@@ -123,9 +123,9 @@ class Striped:
                 finish(result)
 
             def tried(result: int, data: Any) -> None:  # Any: as above
-                mender = self._primary.recovery.mender
-                if result == Result.NO_OBJ and mender is not None and oid in mender.no_room:
-                    mender.decode(oid, offset, length, read)  # the shards' nodes have no space for them
+                resyncer = self._primary.recovery.resyncer
+                if result == Result.NO_OBJ and resyncer is not None and oid in resyncer.no_room:
+                    resyncer.decode(oid, offset, length, read)  # the shards' nodes have no space for them
                 else:
                     read(result, data)
 
@@ -137,7 +137,7 @@ class Striped:
 
             if placement.ring is not self._state.ring:
                 resolved(Result.OLD_NODE_VER)  # another primary may have a change under way, which must not be decided
-            elif not self._primary.recovery.must_mend(oid):
+            elif not self._primary.recovery.needs_resync(oid):
                 resolved(0)  # all earlier changes are complete, and the queue holds back later ones
             else:
                 self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)
@@ -148,9 +148,9 @@ class Striped:
         """As ``read_computed``, as part of an exclusive change. The object must have no interrupted change."""
         self._read(oid, offset, length, placement, done, compute=True)
 
-    def read_strip(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
+    def read_shard(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
         """Reads a range of one shard from its node."""
-        node = placement.holders[part.index]
+        node = placement.replica_nodes[part.index]
         if node == self._state.me.id and self._shards is not None:
             if self.undo.is_half_way(oid):
                 done(Result.NETWORK_ERROR, None)
@@ -171,7 +171,7 @@ class Striped:
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
-        if placement.here and self._primary.recovery.must_mend(oid):
+        if placement.here and self._primary.recovery.needs_resync(oid):
             done = self._primary.recovery.hurried(oid, done)
         write = StripeWrite(offset, data, placement, done)
         # Only the last round can take the write. Joining an earlier one could overtake a removal, creation or lease.
@@ -223,24 +223,24 @@ class Striped:
     def _write_now(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
         primary = self._primary
         if not placement.here:
-            if oid in primary.leased and oid not in primary.unsettled.oids:
+            if oid in primary.leased and oid not in primary.divergent.oids:
                 self._write_whole(oid, round_, placement, done)
             else:
                 done(MOVED)  # after a failed change, the next one would replace the records that roll it back
             return
         recovery = primary.recovery
-        if recovery.mender is None or not recovery.must_mend(oid):
+        if recovery.resyncer is None or not recovery.needs_resync(oid):
             self._write_whole(oid, round_, placement, done)
             return
 
-        def mended(result: int) -> None:
+        def resynced(result: int) -> None:
             if result:
                 done(result)
             else:
                 self._write_whole(oid, round_, placement, done)
 
         # Missing shards must be computed from shards of one version, so they are rebuilt before any shard changes.
-        recovery.mender.settle(oid, mended)
+        recovery.resyncer.resync(oid, resynced)
 
     def _write_whole(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
         """Writes the round as whole stripes, which the parity needs. First reads the parts that no write covers."""
@@ -307,15 +307,15 @@ class Striped:
         :param changed: as in ``pieces_of``.
         """
         scheme = placement.scheme
-        holders = placement.holders
-        if len(holders) < scheme.shards_to_read:
+        replica_nodes = placement.replica_nodes
+        if len(replica_nodes) < scheme.shards_to_read:
             done(Result.SYSTEM_ERROR)
             return
         refused = self._primary.refusal(oid, placement)
         if refused:
             done(refused)
             return
-        strangers = self.undo.strangers(holders) if op is Op.WRITE_PEER else None
+        strangers = self.undo.strangers(replica_nodes) if op is Op.WRITE_PEER else None
         if strangers:
 
             def introduced(result: int) -> None:
@@ -326,7 +326,7 @@ class Striped:
 
             self.undo.introduce(strangers, introduced)
             return
-        strips = pieces_of(scheme, parts, changed)[: len(holders)]
+        shards = pieces_of(scheme, parts, changed)[: len(replica_nodes)]
         epoch = self._state.epoch
         shard_bytes = placement.shard_bytes
         fan = self._primary.fan_out(oid, placement, done)
@@ -335,10 +335,10 @@ class Striped:
         number = self.undo.number(fan.sequence)
         if op is Op.CREATE_AND_WRITE_PEER:
             self.undo.forget(oid)
-        low_water = self._primary.unsettled.low_water
+        low_water = self._primary.divergent.low_water
         start = self.undo.start if placement.here else BORROWED
         links = iter(placement.links)
-        for index, pieces in enumerate(strips):
+        for index, pieces in enumerate(shards):
             ((offset, body),) = pieces if len(pieces) == 1 else ((0, pack_pieces(pieces)),)
             frees = discards and (changed is None or (len(body) > 0 and bytes(body) == bytes(len(body))))
             if index != placement.index:
@@ -354,7 +354,7 @@ class Striped:
                 sparse = self._state.sparse(oid, reserve=reserves)
                 self._primary.shards.create(key, offset, body, shard_bytes, sparse, fan.stored)
             else:
-                self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=frees)
+                self.undo.write(key, tuple(pieces), number, start, low_water, replica_nodes, fan.stored, discards=frees)
 
 
 class StripeWrite(NamedTuple):
@@ -465,18 +465,18 @@ def pieces_of(
     :param parts: whole stripes, in order.
     :param changed: whole units of the parts, in order; the data shards have the others already. ``None``: all.
     """
-    strips: list[list[tuple[int, Buffer]]] = [[] for _ in range(scheme.shards)]
+    shards: list[list[tuple[int, Buffer]]] = [[] for _ in range(scheme.shards)]
     waiting = list(reversed(changed or ()))
     for offset, data in parts:
         writes = scheme.split(data, offset_bytes=offset)
         for index, at, content in writes[0 if changed is None else scheme.shards_to_read :]:
-            strips[index].append((at, content))
+            shards[index].append((at, content))
         while waiting and waiting[-1][0] < offset + len(data):
             start, end = waiting.pop()
             for index, at, length in scheme.plan_read(start, end - start, range(scheme.shards)) or ():
                 skip = at - writes[index].offset_bytes
-                strips[index].append((at, writes[index].data[skip : skip + length]))
-    return [pieces or [(0, b"")] for pieces in strips]
+                shards[index].append((at, writes[index].data[skip : skip + length]))
+    return [pieces or [(0, b"")] for pieces in shards]
 
 
 def pack_pieces(pieces: list[tuple[int, Buffer]]) -> bytes:
@@ -543,7 +543,7 @@ class _StripedRead:
 
     def start(self) -> None:
         scheme = self._placement.scheme
-        available = [index for index in range(len(self._placement.holders)) if index not in self._bad]
+        available = [index for index in range(len(self._placement.replica_nodes)) if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None:
             reasons = [reason for reason in self._bad.values() if reason != Result.NO_OBJ]
@@ -559,7 +559,7 @@ class _StripedRead:
         missing = [part for part in plan if part not in self._parts]
         self._left = len(missing) + 1
         for part in missing:
-            self._striped.read_strip(self._oid, part, self._placement, partial(self._one, part))
+            self._striped.read_shard(self._oid, part, self._placement, partial(self._one, part))
         self._arrived(plan)
 
     def without(self, index: int, result: int) -> None:
@@ -579,7 +579,7 @@ class _StripedRead:
         if self._left:
             return
         scheme = self._placement.scheme
-        available = [index for index in range(len(self._placement.holders)) if index not in self._bad]
+        available = [index for index in range(len(self._placement.replica_nodes)) if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None or any(part not in self._parts for part in plan):
             self.start()

@@ -3,7 +3,7 @@
 A change reaches an object's nodes one by one. If it is interrupted, some shards are new and some are old. A shard that
 is computed from such a mixture is garbage, even in bytes that no client wrote. Each node therefore keeps an *undo
 record* for each object: the bytes of its shard before the last change, and the number of that change. During a resync
-(``recovery.settle``), and before it computes anything from the shards, the primary asks the members for their records:
+(``recovery.resyncer``), and before it computes anything from the shards, the primary asks for the members' records:
 
 * If all present nodes of that change have it completely, it may have been acknowledged, and stays. A node that does not
   know the change's primary is not counted, because its records began later.
@@ -40,7 +40,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import anyio
 
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
-from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import collect, worse
 from sheepdog.daemon.state import SheepState
@@ -73,7 +73,7 @@ BORROWED = 0  # a lessee's start: after a crash of all nodes, the primary's chan
 STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
 
 
-class StripState(NamedTuple):
+class UndoState(NamedTuple):
     """A member's report on its undo record of one object."""
 
     number: int  # of its record, 0 for none
@@ -82,25 +82,25 @@ class StripState(NamedTuple):
     whole: bool  # the shard has all of that change
     knows: bool  # it knows the queried change's primary, so a missing record is evidence
     complete: bool  # the queried change is known to be complete
-    holders: tuple[NodeId, ...]
+    replica_nodes: tuple[NodeId, ...]
 
     @property
     def age(self) -> tuple[int, int, int]:
         """A sort key that grows with each change of one object."""
         return self.epoch, self.start, self.number & COUNT_MASK
 
-    def has(self, last: StripState) -> bool:
+    def has(self, last: UndoState) -> bool:
         """Whether the shard has all of the change that ``last`` describes."""
         return self.number == last.number and self.whole
 
 
-class StripUndo:
+class ShardUndo:
     """The undo records of one sheep, and its queries and decisions as a primary."""
 
     def __init__(
         self,
         state: SheepState,
-        unsettled: Unsettled,
+        divergent: DivergentObjects,
         peers: PeerPool,
         shards: Shards | None,
         start: int = 0,
@@ -108,7 +108,7 @@ class StripUndo:
         """:param start: a number that grows with each start of this sheep."""
         self._state = state
         self.start = start
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._peers = peers
         self._shards = shards
         self.memory = shards.store.log.strips_left.copy() if shards and shards.store.log else StripMemory()
@@ -159,7 +159,7 @@ class StripUndo:
         def answered(node: NodeId, response: Response) -> None:
             one(node, response.result)
 
-        low_water = self._unsettled.low_water
+        low_water = self._divergent.low_water
         for node in nodes:
             if node == state.me.id:
                 self.meet(self._base, low_water, partial(one, node))
@@ -184,7 +184,7 @@ class StripUndo:
         number: int,
         start: int,
         low_water: int,
-        holders: tuple[NodeId, ...],
+        replica_nodes: tuple[NodeId, ...],
         done: Done,
         *,
         discards: bool = False,
@@ -216,7 +216,7 @@ class StripUndo:
                 stored(Result.OLD_NODE_VER, None, staged)
                 return
             empty = len(pieces) == 1 and not len(pieces[0][1])  # its read has shown that the shard exists
-            record = Record(number, epoch, start, key, () if empty else before, holders, exchange=staged)
+            record = Record(number, epoch, start, key, () if empty else before, replica_nodes, exchange=staged)
             self.memory.note(record, low_water)
             change = StripChange(record, low_water, () if staged or empty else pieces, staged, discards)
             shards.write_strip(change, partial(stored, staged=staged, noted=True))
@@ -284,8 +284,8 @@ class StripUndo:
         """
         if oid not in self._corrupt:
             self._corrupt.add(oid)
-            self._unsettled.abandon(((0, oid),))
-        return self._unsettled.marked(oid)
+            self._divergent.abandon(((0, oid),))
+        return self._divergent.marked(oid)
 
     def forget(self, oid: int) -> None:
         """Drops the object's record, after the object was created again or removed, or its change was decided."""
@@ -296,9 +296,11 @@ class StripUndo:
         """The response to STRIP_STATE. It stays true, because a change that has no record yet is cancelled."""
         self._preparing.pop(oid, None)
         if asked:
-            self.memory.mark(self._base >> 32, self._unsettled.low_water)
+            self.memory.mark(self._base >> 32, self._divergent.low_water)
         state = state_in(self.memory, oid, asked)
-        return _STATE.pack(*state[:-1], len(state.holders)) + b"".join(node.pack() for node in state.holders)
+        return _STATE.pack(*state[:-1], len(state.replica_nodes)) + b"".join(
+            node.pack() for node in state.replica_nodes
+        )
 
     def decide(self, oid: int, number: int, stays: bool, done: Done) -> None:
         """Keeps or rolls back the change on this node. A record of any other change of the object is kept."""
@@ -344,12 +346,12 @@ class StripUndo:
         """
         Resolve(self, oid, need, done).start(self.members())
 
-    def hand_over(self, oid: int, holders: Iterable[NodeId], done: Callable[[int], None]) -> None:
+    def hand_over(self, oid: int, replica_nodes: Iterable[NodeId], done: Callable[[int], None]) -> None:
         """As ``resolve``, and all nodes drop their records of the object, so that another sheep may order it.
 
-        ``holders`` are all nodes that can have received an undecided change. They must be present.
+        ``replica_nodes`` are all nodes that can have received an undecided change. They must be present.
         """
-        Resolve(self, oid, 0, done, clears=True).start(list(holders))
+        Resolve(self, oid, 0, done, clears=True).start(list(replica_nodes))
 
     async def resolved(self, oid: int, need: int) -> int:
         """As ``resolve``; returns the result."""
@@ -373,7 +375,7 @@ class StripUndo:
         """All nodes that may have a record, even a member whose disks are now too small to get any object."""
         return [node.id for node in self._state.ring.with_disks]
 
-    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, StripState | None], None]) -> None:
+    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         """Queries the undo record that ``node`` has of the object."""
         if node == self._state.me.id:
             done(0, _unpack(self.state_of(oid, number)))
@@ -393,12 +395,12 @@ class StripUndo:
         self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
 
 
-def state_in(memory: StripMemory, oid: int, asked: int) -> StripState:
+def state_in(memory: StripMemory, oid: int, asked: int) -> UndoState:
     """The report of a node with this memory on an object, and on the change with the number ``asked``."""
     knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
     if (record := memory.records.get(oid)) is None:
-        return StripState(0, 0, 0, False, knows, complete, ())
-    return StripState(record.number, record.epoch, record.start, record.whole, knows, complete, record.holders)
+        return UndoState(0, 0, 0, False, knows, complete, ())
+    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.holders)
 
 
 def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, bool]:
@@ -411,10 +413,10 @@ def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, 
     return number, stays
 
 
-def _unpack(body: Buffer) -> StripState:
+def _unpack(body: Buffer) -> UndoState:
     number, epoch, start, whole, knows, complete, count = _STATE.unpack_from(body)
-    holders = unpack_nodes(body, _STATE.size, count)
-    return StripState(number, epoch, start, bool(whole), bool(knows), bool(complete), holders)
+    replica_nodes = unpack_nodes(body, _STATE.size, count)
+    return UndoState(number, epoch, start, bool(whole), bool(knows), bool(complete), replica_nodes)
 
 
 def put_back(store: LocalStore, record: Record, durable: bool) -> None:
@@ -457,9 +459,9 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
                 store.remove(key)
                 store.sync((key,))
             break
-        aside = max((epoch for stale, epoch in store.stale_keys() if stale == key), default=None)
-        if aside is not None:
-            write_stale(aside)
+        marker = max((epoch for stale, epoch in store.stale_keys() if stale == key), default=None)
+        if marker is not None:
+            write_stale(marker)
             break
         if not store.exists(key):
             break  # the shard's disk was removed
@@ -483,11 +485,11 @@ def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:
 
 
 class Members(Protocol):
-    """The nodes that take part in a decision: running ones (``StripUndo``), or the directories of stopped ones."""
+    """The nodes that take part in a decision: running ones (``ShardUndo``), or the directories of stopped ones."""
 
     @property
     def epoch(self) -> int: ...
-    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, StripState | None], None]) -> None: ...
+    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None: ...
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None: ...
 
 
@@ -508,7 +510,7 @@ class Resolve:
         self._epoch = undo.epoch
         self._left = 0
         self._result = 0
-        self._states: dict[NodeId, StripState] = {}
+        self._states: dict[NodeId, UndoState] = {}
 
     def start(self, nodes: list[NodeId]) -> None:
         self._ask(nodes, 0, self._collected)
@@ -519,7 +521,7 @@ class Resolve:
             self._undo.ask(node, self._oid, number, partial(self._answered, node, then))
         self._one(then)
 
-    def _answered(self, node: NodeId, then: Callable[[], None], result: int, state: StripState | None) -> None:
+    def _answered(self, node: NodeId, then: Callable[[], None], result: int, state: UndoState | None) -> None:
         if state is None:
             self._result = result or Result.NETWORK_ERROR
         else:
@@ -545,7 +547,7 @@ class Resolve:
                 self._done(0)
             return
         last = records[-1]
-        present = [state for node, state in self._states.items() if node in last.holders]
+        present = [state for node, state in self._states.items() if node in last.replica_nodes]
         if not all(state.has(last) for state in present):
             # The start of a primary is a time, so of two starts in one epoch the later may seem to be the earlier.
             rivals = [one for one in records if one.epoch == last.epoch and one.number >> 32 != last.number >> 32]
@@ -555,14 +557,16 @@ class Resolve:
         else:
             self._tell(last.number, True)
 
-    def _judge(self, last: StripState, rivals: list[StripState]) -> None:
+    def _judge(self, last: UndoState, rivals: list[UndoState]) -> None:
         """:param rivals: the records that may be later than ``last``, if that is complete."""
         states = self._states
         complete = any(state.complete for state in states.values())
         if complete and rivals:
             self._ask(list(states), rivals[-1].number, partial(self._judge, rivals[-1], []))
             return
-        lacking = any(not state.has(last) and node in last.holders and state.knows for node, state in states.items())
+        lacking = any(
+            not state.has(last) and node in last.replica_nodes and state.knows for node, state in states.items()
+        )
         self._tell(last.number, not lacking or complete)
 
     def _tell(self, number: int, stays: bool) -> None:

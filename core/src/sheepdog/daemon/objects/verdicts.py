@@ -27,7 +27,7 @@ class Verdict(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Inspection:
     """A node's report on its shard. The digest is of the stored bytes, even if they are corrupt."""
 
     verdict: Verdict
@@ -56,19 +56,21 @@ class Outcome:
         return cls(damaged, repaired, bool(undecided))
 
 
-def best_of(looks: Mapping[T, Look], *, by_majority: bool = False) -> bytes | None:
+def best_of(inspections: Mapping[T, Inspection], *, by_majority: bool = False) -> bytes | None:
     """The digest of the right replica, or ``None`` if that cannot be decided.
 
     :param by_majority: a majority of replicas that are not corrupt wins over a minority with right checksums. The
         minority was then written on purpose, and the operator asks for the original's behavior.
     """
-    corrupt = {look.digest for look in looks.values() if look.verdict is Verdict.CORRUPT}
-    right = Counter(look.digest for look in looks.values() if look.verdict is Verdict.RIGHT)
+    corrupt = {inspection.digest for inspection in inspections.values() if inspection.verdict is Verdict.CORRUPT}
+    right = Counter(inspection.digest for inspection in inspections.values() if inspection.verdict is Verdict.RIGHT)
     if len(right) == 1 and not by_majority:
         return next(iter(right))
     # A copy without checksums is not right if it equals one whose checksums say that it is wrong.
     votes = right + Counter(
-        look.digest for look in looks.values() if look.verdict is Verdict.UNKNOWN and look.digest not in corrupt
+        inspection.digest
+        for inspection in inspections.values()
+        if inspection.verdict is Verdict.UNKNOWN and inspection.digest not in corrupt
     )
     if not votes:
         return None
@@ -78,7 +80,7 @@ def best_of(looks: Mapping[T, Look], *, by_majority: bool = False) -> bytes | No
     return next(iter(right)) if len(right) == 1 else None
 
 
-def judge_strips(
+def judge_shards(
     scheme: RedundancyScheme, parts: Mapping[int, Buffer], right: Set[int], count: int
 ) -> dict[int, Buffer] | None:
     """The right content of each wrong or missing shard, or ``None`` if it is unclear which are wrong.
@@ -104,14 +106,14 @@ def judge_strips(
             for index in parts
             if index not in right
             and len(parts) - 1 > need
-            and _fit(scheme, {other: strip for other, strip in parts.items() if other != index})
+            and _fit(scheme, {other: shard for other, shard in parts.items() if other != index})
         ]
         if len(suspects) != 1:
             return None
-        base = {index: strip for index, strip in parts.items() if index != suspects[0]}
+        base = {index: shard for index, shard in parts.items() if index != suspects[0]}
     whole = _rebuilt(scheme, base, count)
     return {
-        index: strip for index, strip in enumerate(whole) if index not in parts or bytes(parts[index]) != bytes(strip)
+        index: shard for index, shard in enumerate(whole) if index not in parts or bytes(parts[index]) != bytes(shard)
     }
 
 
@@ -125,4 +127,4 @@ def _rebuilt(scheme: RedundancyScheme, parts: Mapping[int, Buffer], count: int) 
 
 def _fit(scheme: RedundancyScheme, parts: Mapping[int, Buffer]) -> bool:
     whole = _rebuilt(scheme, parts, max(parts) + 1)
-    return all(bytes(whole[index]) == bytes(strip) for index, strip in parts.items())
+    return all(bytes(whole[index]) == bytes(shard) for index, shard in parts.items())

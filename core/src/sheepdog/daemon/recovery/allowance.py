@@ -32,7 +32,7 @@ STEP_S = 0.2  # between two adjustments, and between two polls of the members
 UP, DOWN = 1.25, 0.6
 SLOWER_MAX = 1.5  # times the usual latency
 NOISE_S = 0.0002
-SETTLED_S = 0.5  # after so long at the minimum, the recovering nodes have slowed down
+STABLE_S = 0.5  # after so long at the minimum, the recovering nodes have slowed down
 LEARN_S = 5.0  # the usual latency follows the measured one with about this delay
 RELEARN_S = 30.0
 IDLE_S = 1.0  # after this time without guest requests or polls, they count as stopped
@@ -75,7 +75,7 @@ class Allowance:
         if count <= count_before:
             return
         self._guests_at, latency_s = now, max((seconds - seconds_before) / (count - count_before), NOISE_S)
-        if (self._rate == RATE_MIN and now - self._lowered_at >= SETTLED_S) if asked else self._clean():
+        if (self._rate == RATE_MIN and now - self._lowered_at >= STABLE_S) if asked else self._clean():
             self._learn(latency_s, now)
         if asked:
             self._adjust(latency_s, now)

@@ -17,9 +17,9 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import differences, fingerprints
-from sheepdog.daemon.recovery.keep import PieceWriter
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shard_writer import PieceWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -75,7 +75,7 @@ class Answer:
 def require_checked(shards: Shards, key: ShardKey) -> None:
     """Applies the gate of ``Shards`` for a caller that reads a local shard directly from the store.
 
-    :raises TransportError: the shard has yet to be checked against an epoch (``aside``).
+    :raises TransportError: the shard has yet to be checked against an epoch (``stale_marker``).
     """
     if shards.is_gated(key):
         raise TransportError(f"oid={key.oid:016x} may be outdated on this node")
@@ -90,7 +90,7 @@ class Asker:
         peers: PeerPool,
         executor: Executor,
         reader: VersionReader | None,
-        standing: Standing,
+        shared: RecoveryState,
         pace: Pace,
         shards: Shards | None,
     ) -> None:
@@ -98,14 +98,14 @@ class Asker:
         self._peers = peers
         self._executor = executor
         self._reader = reader
-        self._standing = standing
+        self._shared = shared
         self._pace = pace
         self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
         self._shards = shards
 
     def _lossy(self) -> int:
         """The last epoch from which the local store may have lost shards."""
-        return self._standing.progress.lossy
+        return self._shared.progress.lossy
 
     async def ask(
         self,
@@ -173,7 +173,7 @@ class Asker:
         epoch, pace, left = self._state.epoch, self._pace, deque(runs)
         data = bytearray()
         while left:
-            counted, room = await pace.breath(key.oid), pace.piece_bytes(key.oid)
+            counted, room = await pace.wait_turn(key.oid), pace.piece_bytes(key.oid)
             try:
                 for begin, end in _take(left, room):
                     self._still(epoch)
@@ -214,7 +214,7 @@ class Asker:
             whole[begin:end] = bytes(end - begin)
         runs = deque(plan.runs)
         while runs:
-            counted, room = await pace.breath(key.oid), pace.piece_bytes(key.oid)
+            counted, room = await pace.wait_turn(key.oid), pace.piece_bytes(key.oid)
             try:
                 for begin, end in _take(runs, room):
                     self._still(epoch)
@@ -236,7 +236,7 @@ class Asker:
         epoch, pace = self._state.epoch, self._pace
         if length > pace.piece_bytes(key.oid):
             return None
-        counted = await pace.breath(key.oid)
+        counted = await pace.wait_turn(key.oid)
         try:
             if length > pace.piece_bytes(key.oid):
                 return None
@@ -259,7 +259,7 @@ class Asker:
         offset, first, vouched = 0, None, True
         try:
             while True:
-                counted = await self._pace.breath(key.oid)
+                counted = await self._pace.wait_turn(key.oid)
                 try:
                     self._still(epoch)
                     room = self._pace.piece_bytes(key.oid) if offset else HELD_BYTES_FIRST
@@ -321,7 +321,7 @@ class Asker:
             while asked < length:
                 offset, size = asked, min(self._pace.piece_bytes(key.oid), length - asked)
                 asked += size
-                counted = await self._pace.breath(key.oid)
+                counted = await self._pace.wait_turn(key.oid)
                 room = whole[offset : offset + size] if writer is None else memoryview(self._room())[:size]
                 try:
                     self._still(epoch)

@@ -27,7 +27,7 @@ from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.groups import Bitmaps, has
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, Pace
 from sheepdog.daemon.recovery.patch_bases import Relative, closest
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.unchanged import Ask, changed_since
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.runtime.awaiting import each
@@ -57,7 +57,7 @@ class Batches:
         state: SheepState,
         shards: Shards,
         placer: Placer,
-        standing: Standing,
+        shared: RecoveryState,
         index: StaleIndex,
         pace: Pace,
         executor: Executor,
@@ -67,7 +67,7 @@ class Batches:
         self._state = state
         self._shards = shards
         self._placer = placer
-        self._standing = standing
+        self._shared = shared
         self._index = index
         self._pace = pace
         self._executor = executor
@@ -85,9 +85,9 @@ class Batches:
 
         When a node leaves, most erasure-coded shards get another node, and its return undoes that.
 
-        :param handed: see ``Aside.handed``.
+        :param handed: see ``StaleMarker.handed``.
         """
-        generation, store, revived = self._standing.generation, self._shards.store, list[ShardKey]()
+        generation, store, revived = self._shared.generation, self._shards.store, list[ShardKey]()
 
         def work(epoch: int, keys: list[ShardKey]) -> list[ShardKey]:
             keys = [key for key in keys if self._index.newest(key) == epoch]
@@ -109,7 +109,7 @@ class Batches:
 
     async def fetch(self, keys: Iterable[ShardKey], halted: Callable[[], bool]) -> list[ShardKey]:
         """Fetches and stores those of the missing shards that fit into batches, and returns them."""
-        generation, stored = self._standing.generation, list[ShardKey]()
+        generation, stored = self._shared.generation, list[ShardKey]()
         placements = ((key, self._placer.placement(key.oid)) for key in keys)
         sources = {key: one.others for key, one in placements if one.identical and one.local and one.others}
 
@@ -138,7 +138,7 @@ class Batches:
             lambda: [_read(store, key, epoch) if (epoch := self._index.newest(key)) else ABSENT for key in keys]
         )
         digests = [_digest(one[0]) if isinstance(one, list) else b"" for one in own]
-        counted = await self._pace.breath(0)
+        counted = await self._pace.wait_turn(0)
         try:
             answer = await self._question(node, "replicas", keys, bytes=self._pace.piece_bytes(0), digests=digests)
         finally:
@@ -183,8 +183,8 @@ class Batches:
         """Runs ``work`` as one change of those of the shards that are idle and still belong here."""
         shards = self._shards
         # No await from this check to the queues of the shards: a removal that comes later waits there.
-        keys = [key for key in wanted if not (shards.busy(key) or self._standing.removed_here(key.oid))]
-        if not keys or self._standing.generation != generation:
+        keys = [key for key in wanted if not (shards.busy(key) or self._shared.removed_here(key.oid))]
+        if not keys or self._shared.generation != generation:
             return []
         ends: list[Done] = []
         for key in keys:
@@ -211,9 +211,9 @@ class Batches:
         lacking: dict[int, int] = {}
         for oid in dict.fromkeys(key.oid for key in keys):
             placement = self._placer.placement(oid)
-            if len(placement.holders) >= placement.scheme.shards_to_read:
-                lacking[oid] = len(placement.holders)
-                for node, index in zip(placement.holders, indexes(placement), strict=True):
+            if len(placement.replica_nodes) >= placement.scheme.shards_to_read:
+                lacking[oid] = len(placement.replica_nodes)
+                for node, index in zip(placement.replica_nodes, indexes(placement), strict=True):
                     by_node.setdefault(node, []).append(ShardKey(oid, index))
         try:
             answers = await each({node: partial(self._question, node, "live", its) for node, its in by_node.items()})
@@ -232,7 +232,7 @@ class Batches:
         by_node: dict[NodeId, list[ShardKey]] = {}
         for key in keys if self.usable else ():
             placement = self._placer.placement(key.oid)
-            for node in placement.holders if placement.here and placement.identical and placement.others else ():
+            for node in placement.replica_nodes if placement.here and placement.identical and placement.others else ():
                 by_node.setdefault(node, []).append(key)
         sums: dict[ShardKey, set[int]] = {}
 
@@ -252,7 +252,7 @@ class Batches:
         shards, store, keys = self._shards, self._shards.store, _keys(question)
         if not self._state.serving or messages.integer(question, "epoch") != self._state.epoch or shards.gate:
             raise RequestError("the members are changing", result=Result.AGAIN)
-        changing = {key for key in keys if shards.busy(key) or self._standing.removed_here(key.oid)}
+        changing = {key for key in keys if shards.busy(key) or self._shared.removed_here(key.oid)}
         match question["do"]:
             case "live":
                 live = await self._executor.run(partial(store.existing, keys)) - changing - shards.suspects(keys)

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -40,10 +40,10 @@ class _Epoch:
 class ChangeRecord:
     """The record of a node that has a store."""
 
-    def __init__(self, state: SheepState, shards: Shards, unsettled: Unsettled) -> None:
+    def __init__(self, state: SheepState, shards: Shards, divergent: DivergentObjects) -> None:
         self._state = state
         self._shards = shards
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._ctime = 0
         self._epochs: dict[int, _Epoch] = {}  # consecutive; the changes of the first one are never asked for
         state.observe(self._state_changed)
@@ -70,7 +70,7 @@ class ChangeRecord:
             self._epochs, self._ctime = {}, state.ctime
         if stores and state.epoch not in self._epochs:
             self._epochs[state.epoch] = _Epoch(state.ring)
-            self._shards.changed.update(self._unsettled.recent(), (key.oid for key in self._shards.changing()))
+            self._shards.changed.update(self._divergent.recent(), (key.oid for key in self._shards.changing()))
 
     def _collect(self) -> None:
         epochs = self._epochs

@@ -10,14 +10,14 @@ from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
-from sheepdog.daemon.recovery.keep import Keeper
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.capacity import headroom
 from sheepdog.model.ids import always_replicated, vid_of
 
-LOOK_S = 1.0  # how long a measurement of the disks stays valid
+POLL_S = 1.0  # how long a measurement of the disks stays valid
 
 
 class Crowding:
@@ -26,17 +26,17 @@ class Crowding:
     def __init__(
         self,
         state: SheepState,
-        standing: Standing,
+        shared: RecoveryState,
         placer: Placer,
-        keep: Keeper,
+        shard_writer: ShardWriter,
         index: StaleIndex,
         executor: Executor,
         clock: Clock,
     ) -> None:
         self._state = state
-        self._standing = standing
+        self._shared = shared
         self._placer = placer
-        self._keep = keep
+        self._writer = shard_writer
         self._index = index
         self._executor = executor
         self._clock = clock
@@ -47,10 +47,10 @@ class Crowding:
 
     async def begin(self, ring_of: RingOf) -> None:
         """Finds out whether a failure has caused this recovery. Called when it has listed its work."""
-        progress, state = self._standing.progress, self._state
+        progress, state = self._shared.progress, self._state
         members = {node.id for node in state.ring.nodes}
-        self._failure, self._until = not progress.gathered or progress.lossy >= progress.gathered, 0.0
-        for epoch in range(state.epoch - 1, progress.gathered - 1, -1):
+        self._failure, self._until = not progress.clean_epoch or progress.lossy >= progress.clean_epoch, 0.0
+        for epoch in range(state.epoch - 1, progress.clean_epoch - 1, -1):
             if self._failure:
                 return
             ring = await ring_of(epoch)
@@ -73,12 +73,12 @@ class Crowding:
             )
 
         if self._clock.monotonic() >= self._until or (self._taken and self._taken + size > room() // 2):
-            disks = await self._executor.run(self._keep.shards.store.disks)
+            disks = await self._executor.run(self._writer.shards.store.disks)
             self._room = {
                 disk.path: headroom(disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes)
                 for disk in disks
             }
-            self._taken, self._until = 0, self._clock.monotonic() + LOOK_S
+            self._taken, self._until = 0, self._clock.monotonic() + POLL_S
         self._taken += size if room() >= 0 else 0
         return room() < 0
 
@@ -88,4 +88,4 @@ class Crowding:
         state, vid = self._state, vid_of(key.oid)
         known, move = state.vdis.get(vid), state.ring.classes.moved.get(state.vdis.anchors.get(vid, vid))
         moved_in = max(known.revision if known else 0, move.epoch if move else 0)
-        return local or not self._failure or moved_in > self._standing.progress.gathered
+        return local or not self._failure or moved_in > self._shared.progress.clean_epoch

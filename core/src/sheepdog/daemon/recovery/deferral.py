@@ -87,8 +87,8 @@ class Deferral:
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()
-            holders = self._placer.placement(key.oid).holders_in(ring)
-            if me not in (holders if key.index == REPLICA else holders[key.index : key.index + 1]):
+            replica_nodes = self._placer.placement(key.oid).replica_nodes_in(ring)
+            if me not in (replica_nodes if key.index == REPLICA else replica_nodes[key.index : key.index + 1]):
                 found.add(key)
         return found
 

@@ -15,29 +15,35 @@ from __future__ import annotations
 from sheepdog.contracts.store import REPLICA
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.fetch import Finder, Found
-from sheepdog.daemon.recovery.standing import Standing
-from sheepdog.daemon.recovery.wanted import Wanted
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 
 
 async def search_elsewhere(
-    oid: int, placement: Placement, need: int, found: Found, finder: Finder, standing: Standing, wanted: Wanted
+    oid: int,
+    placement: Placement,
+    need: int,
+    found: Found,
+    finder: Finder,
+    shared: RecoveryState,
+    references: ReferenceChecker,
 ) -> Found:
     """Searches all members for the ``need`` shards that ``found`` lacks. Returns ``found`` if it finds none.
 
     :raises SheepdogError: as ``Finder.find_anywhere``.
     """
     since = 0
-    if not standing.wildcard:
+    if not shared.wildcard:
         if found.doubtful:
             since = found.since
-        elif found.removed or not await wanted.named(oid):
+        elif found.removed or not await references.named(oid):
             return found
     if placement.identical:
         anywhere = await finder.find_anywhere(oid, REPLICA, placement, since=since)
         return anywhere if anywhere.parts else found  # keeps the doubt of the first search
     for index in range(placement.scheme.shards):
         if index not in found.parts and len(found.parts) < need:
-            strip = await finder.find_anywhere(oid, index, placement, since=since)
-            found.parts.update(strip.parts)
-            found.version = min(found.version, strip.version)
+            shard = await finder.find_anywhere(oid, index, placement, since=since)
+            found.parts.update(shard.parts)
+            found.version = min(found.version, shard.version)
     return found

@@ -33,7 +33,7 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.asking import Answer, Asker, Base, Receive
 from sheepdog.daemon.recovery.pace import Pace
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -103,12 +103,12 @@ class Finder(Asker):
         peers: PeerPool,
         executor: Executor,
         reader: VersionReader | None,
-        standing: Standing,
+        shared: RecoveryState,
         pace: Pace,
         shards: Shards | None,
         ring_of: RingOf,
     ) -> None:
-        super().__init__(state, peers, executor, reader, standing, pace, shards)
+        super().__init__(state, peers, executor, reader, shared, pace, shards)
         self._ring_of = ring_of
         self._rings: dict[int, Ring | None] = {}
 
@@ -134,7 +134,7 @@ class Finder(Asker):
         oid: int,
         placement: Placement,
         need: int,
-        gathered: int,
+        clean_epoch: int,
         *,
         skip_own: bool,
         live_only: bool = False,
@@ -144,7 +144,7 @@ class Finder(Asker):
     ) -> Found:
         """Finds the newest ``need`` shards of the object: one replica, or that many erasure-coded shards.
 
-        ``gathered`` is the last clean epoch.
+        ``clean_epoch`` is the last clean epoch.
 
         :param skip_own: the local live shard is known to be missing.
         :param live_only: searches only the current epoch.
@@ -155,7 +155,7 @@ class Finder(Asker):
         :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         ask = ask or partial(self.ask, receive=receive, base=base)
-        walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, ask)
+        walk = partial(self._walk, oid, placement, need, clean_epoch, skip_own, live_only, ask)
         epoch = self._state.epoch
         found = await walk(returned=placement.identical)
         if found.passed_over and len(found.parts) < need:
@@ -168,7 +168,7 @@ class Finder(Asker):
         oid: int,
         placement: Placement,
         need: int,
-        gathered: int,
+        clean_epoch: int,
         skip_own: bool,
         live_only: bool,
         ask: Ask,
@@ -190,18 +190,18 @@ class Finder(Asker):
             ring = await self.ring(older)
             if ring is None:
                 continue
-            holders = placement.holders_in(ring)
+            replica_nodes = placement.replica_nodes_in(ring)
             if not replica and older < epoch:
                 away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
-            if gathered and older < gathered and not found.parts:
+            if clean_epoch and older < clean_epoch and not found.parts:
                 if fellows is None:
-                    last = await self.ring(gathered)
+                    last = await self.ring(clean_epoch)
                     fellows = {node.id for node in last.nodes} if last is not None else set()
-                gathered_with = self._standing.progress.gathered_with
-                if any(node in fellows or gathered_with.get(node.text, 0) > older for node in holders):
+                clean_epoch_of = self._shared.progress.clean_epoch_of
+                if any(node in fellows or clean_epoch_of.get(node.text, 0) > older for node in replica_nodes):
                     continue
-            proved = len(holders) < need  # too few for any change of an erasure-coded object
-            for position, node in sorted(enumerate(holders), key=lambda holder: -away.get(holder[1], epoch)):
+            proved = len(replica_nodes) < need  # too few for any change of an erasure-coded object
+            for position, node in sorted(enumerate(replica_nodes), key=lambda pair: -away.get(pair[1], epoch)):
                 index = REPLICA if replica else position
                 if node not in present or index in found.parts:
                     continue
@@ -235,13 +235,13 @@ class Finder(Asker):
                     del newest[node, index]
                 elif older > answer.lossy:
                     proved = True
-            if holders and not proved:
+            if replica_nodes and not proved:
                 if trouble is not None:
                     break
                 found.doubtful = True
                 found.since = found.since or older
-                absent = {node.text for node in holders if node not in present}
-                if found.parts or found.corrupt or not absent or not absent <= self._standing.removed_nodes:
+                absent = {node.text for node in replica_nodes if node not in present}
+                if found.parts or found.corrupt or not absent or not absent <= self._shared.removed_nodes:
                     break
         if trouble is not None:
             raise trouble
@@ -306,4 +306,6 @@ class Finder(Asker):
 
 def indexes(placement: Placement) -> Sequence[int]:
     """The shard indexes of an object on its current replica nodes, in their order."""
-    return (REPLICA,) * len(placement.holders) if placement.scheme.identical else range(len(placement.holders))
+    return (
+        (REPLICA,) * len(placement.replica_nodes) if placement.scheme.identical else range(len(placement.replica_nodes))
+    )

@@ -155,31 +155,33 @@ class Lister:
             return await self._executor.run(lambda: [oid for oid, _ in store.keys() if vid_of(oid) in vids])  # noqa: SIM118
         return all_oids({group: bits for group, bits in listed.live.items() if vid_of_group(group) in vids})
 
-    def sources(self, old_ring: Ring, *, settled: bool) -> tuple[set[NodeId] | None, set[NodeId]]:
+    def sources(self, old_ring: Ring, *, was_clean: bool) -> tuple[set[NodeId] | None, set[NodeId]]:
         """The arguments for ``others`` after a membership change.
 
-        ``settled`` says that every member had all its objects until that change.
+        ``was_clean`` says that every member had all its objects until that change.
         """
         state = self._state
         many = len(state.ring.with_disks) > ASK_ALL_MAX
-        moved = moves(old_ring, state.ring, state.widths) if many and settled else None
+        moved = moves(old_ring, state.ring, state.widths) if many and was_clean else None
         if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # ``overfull`` needs every object
             return None, set()
         me, there = state.me.id, {node.id for node in old_ring.nodes}
-        holders = {node for before, now in moved if me in now and me not in before for node in before}
-        return holders, {node.id for node in state.ring.nodes if node.id not in there}
+        replica_nodes = {node for before, now in moved if me in now and me not in before for node in before}
+        return replica_nodes, {node.id for node in state.ring.nodes if node.id not in there}
 
-    async def others(self, holders: Collection[NodeId] | None = None, new: Collection[NodeId] = ()) -> Listed | None:
+    async def others(
+        self, replica_nodes: Collection[NodeId] | None = None, new: Collection[NodeId] = ()
+    ) -> Listed | None:
         """Lists the objects of the other members; ``None`` if the epoch ends before all have answered.
 
-        ``holders`` are the previous replica nodes of the objects that belong here now. Only these and the ``new``
+        ``replica_nodes`` are the previous replica nodes of the objects that belong here now. Only these and the ``new``
         members are asked, unless one of them may be missing objects itself.
         """
         epoch = self._state.epoch  # read now, because the next epoch may begin before the tasks start
         others = [node.id for node in self._state.ring.with_disks if node.id != self._state.me.id]
-        asked = others if holders is None else [node for node in others if node in holders or node in new]
+        asked = others if replica_nodes is None else [node for node in others if node in replica_nodes or node in new]
         listed = await self._lists(asked, epoch)
-        if listed is None or holders is None or listed.lacking.isdisjoint(holders):
+        if listed is None or replica_nodes is None or listed.lacking.isdisjoint(replica_nodes):
             return listed
         rest = await self._lists([node for node in others if node not in asked], epoch)
         return None if rest is None else listed.add(rest)
@@ -280,12 +282,12 @@ class Lister:
 
         return await self._executor.run(work)
 
-    def begin_anew(self) -> None:
-        """Called when the cluster is formatted while this node is a member, so that ``gathered`` need not ask."""
+    def formatted(self) -> None:
+        """Called when the cluster is formatted while this node is a member, so that ``clean_epoch`` need not ask."""
         self._asked_after = self._absences
 
-    async def gathered(self) -> tuple[int, dict[str, int]]:
-        """Asks the other members for ``Progress.gathered`` and ``gathered_with``. Both are empty if that is needless.
+    async def clean_epoch(self) -> tuple[int, dict[str, int]]:
+        """Asks the other members for ``Progress.clean_epoch`` and ``clean_epoch_of``. Both are empty if unneeded.
 
         All members learn of a clean epoch from the same broadcasts. So this node asks only after an absence, and only
         until all members have answered once.
@@ -309,7 +311,7 @@ class Lister:
                 tasks.start_soon(ask, node)
         if len(found) == len(others):
             self._asked_after = absences
-        return max(found, default=0), known.gathered_with
+        return max(found, default=0), known.clean_epoch_of
 
     async def lacking(
         self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool], each: Sequence[Bitmaps] = ()
@@ -349,7 +351,7 @@ class Lister:
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()
             placement = self._placer.placement(oid)
-            if len(placement.holders) < placement.scheme.shards_to_read:
+            if len(placement.replica_nodes) < placement.scheme.shards_to_read:
                 found.add(oid)
         return sorted(found)
 
@@ -364,7 +366,7 @@ class Lister:
             if is_data(oid):
                 placement = self._placer.placement(oid)
                 size = placement.scheme.shard_bytes(placement.object_bytes)
-                for node in placement.holders:
+                for node in placement.replica_nodes:
                     needed[node] = needed.get(node, 0) + size
         for member in self._state.ring.storage:
             if needed.get(member.id, 0) > member.space:

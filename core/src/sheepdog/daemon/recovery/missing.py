@@ -19,11 +19,11 @@ from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.recovery.differences import content_of
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder, Found
-from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
-from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.awaiting import result_of
@@ -50,9 +50,9 @@ class Missing:
 
     def __init__(
         self,
-        standing: Standing,
-        keep: Keeper,
-        wanted: Wanted,
+        shared: RecoveryState,
+        shard_writer: ShardWriter,
+        references: ReferenceChecker,
         finder: Finder,
         index: StaleIndex,
         state: SheepState,
@@ -65,9 +65,9 @@ class Missing:
         all_tried: Callable[[], None],
     ) -> None:
         """:param all_tried: is called when nothing is left to be recovered."""
-        self._standing = standing
-        self._keep = keep
-        self._wanted = wanted
+        self._shared = shared
+        self._writer = shard_writer
+        self._references = references
         self._finder = finder
         self._index = index
         self._state = state
@@ -103,17 +103,17 @@ class Missing:
         self._fetching[key] = [done]
         self._spawn(self._fetch_task, key)
 
-    def look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
+    def read_remote(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
         """Reads a replicated object that does not fit here from other nodes, and calls ``done(result, content)``."""
-        self._spawn(self._look, oid, done)
+        self._spawn(self._read_remote, oid, done)
 
-    async def _look(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
+    async def _read_remote(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
         result: int = Result.NETWORK_ERROR
         content: Buffer | None = None
         try:
-            gathered = self._standing.progress.gathered
-            found = await self._finder.find(oid, self._placer.placement(oid), 1, gathered, skip_own=True)
-            if found.parts and await self._wanted.again(oid, found.version):
+            clean_epoch = self._shared.progress.clean_epoch
+            found = await self._finder.find(oid, self._placer.placement(oid), 1, clean_epoch, skip_own=True)
+            if found.parts and await self._references.again(oid, found.version):
                 result, content = 0, found.parts[REPLICA]
             else:
                 result = Result.EIO if found.doubtful else Result.NO_OBJ
@@ -147,13 +147,13 @@ class Missing:
         if not self.todo:
             self._all_tried()
 
-    def mend(self, oid: int, done: Fetched) -> None:
+    def request_resync(self, oid: int, done: Fetched) -> None:
         """Has the object's primary rebuild its missing shards, and calls ``done(result)``."""
         placement = self._placer.placement(oid)
         if placement.primary is None:
             done(Result.HALT)
         elif placement.here:
-            self._wanted.gateway().primary.settle(oid, done)
+            self._references.gateway().primary.resync_here(oid, done)
         else:
             link = self._peers.link(placement.primary)
             link.request(Resync(oid, divergent=False), self._state.epoch, lambda response: done(response.result))
@@ -165,7 +165,7 @@ class Missing:
         try:
             result = await self._fetch(key)
         except StoreDeviceError as error:
-            await self._keep.disk_failed(error)
+            await self._writer.disk_failed(error)
         except SheepdogError as error:
             logger.warning("cannot recover oid=%016x: %s", key.oid, error)
             result = error.result
@@ -187,23 +187,23 @@ class Missing:
                     self._finder.rest()
 
     async def _fetch(self, key: ShardKey) -> int:
-        store = self._keep.shards.store
+        store = self._writer.shards.store
         if key in self.misplaced:
             # In the shard's queue, so that no write from before the change of disks still goes to the old place.
             self.misplaced.discard(key)
-            await self._keep.in_lane(key, partial(store.relocate, key))
+            await self._writer.in_lane(key, partial(store.relocate, key))
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
         if here:
             return 0
-        generation = self._standing.generation
+        generation = self._shared.generation
         oid = key.oid
         placement = self._placer.placement(oid)
-        if self._standing.removed_here(oid):
+        if self._shared.removed_here(oid):
             return Result.NO_OBJ
         if not placement.local:
             return Result.OLD_NODE_VER
         if not placement.identical:
-            return await self._fetch_strip(oid, placement)
+            return await self._fetch_shard(oid, placement)
         key = ShardKey(oid)
         if newest and placement.object_bytes >= COMPARE_BYTES_MIN and await self._revive(key, placement, newest):
             return 0
@@ -217,10 +217,10 @@ class Missing:
             closest = store.closest(key)
             return None if closest is None else content_of(store, closest)
 
-        gathered = self._standing.progress.gathered
-        found = await self._finder.find(oid, placement, 1, gathered, skip_own=True, receive=receive, base=base)
+        clean_epoch = self._shared.progress.clean_epoch
+        found = await self._finder.find(oid, placement, 1, clean_epoch, skip_own=True, receive=receive, base=base)
         if not found.parts:
-            found = await search_elsewhere(oid, placement, 1, found, self._finder, self._standing, self._wanted)
+            found = await search_elsewhere(oid, placement, 1, found, self._finder, self._shared, self._references)
         if not found.parts:
             return self._not_found(key, found)
         try:
@@ -230,27 +230,27 @@ class Missing:
 
     async def _take(self, key: ShardKey, found: Found, placement: Placement, generation: int) -> int:
         """Stores the shard that was found, if it still belongs here."""
-        if not await self._wanted.again(key.oid, found.version):
+        if not await self._references.again(key.oid, found.version):
             return Result.NO_OBJ
-        if self._standing.generation != generation:
+        if self._shared.generation != generation:
             return Result.OLD_NODE_VER
         # No await from this check to the shard's queue: a removal that comes later waits there.
-        if self._standing.removed_here(key.oid):
+        if self._shared.removed_here(key.oid):
             return Result.NO_OBJ
         if found.own:
-            return await self._keep.revive(key, found.own)
+            return await self._writer.revive(key, found.own)
         if found.incoming is not None:
             incoming, found.incoming = found.incoming, None
-            return await self._keep.finish(key, incoming, vouched=found.vouched)
+            return await self._writer.finish(key, incoming, vouched=found.vouched)
         content, size = found.parts[REPLICA], placement.object_bytes
         sparse = self._state.sparse(key.oid, reserve=found.reserved)
         if PIECE_BYTES_MIN < len(content) <= size:
-            incoming = self._keep.shards.store.receive(key, size, sparse=sparse)
-            return await self._keep.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
-        return await self._keep.store(key, content, size, sparse=sparse, vouched=found.vouched)
+            incoming = self._writer.shards.store.receive(key, size, sparse=sparse)
+            return await self._writer.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
+        return await self._writer.store(key, content, size, sparse=sparse, vouched=found.vouched)
 
     def _not_found(self, key: ShardKey, found: Found) -> int:
-        if not found.doubtful or self._wanted.heirless(key.oid):
+        if not found.doubtful or self._references.heirless(key.oid):
             return Result.NO_OBJ
         if key not in self.in_vain:
             why = "its remaining data is corrupt" if found.corrupt else "the nodes that may have it are absent"
@@ -258,16 +258,16 @@ class Missing:
         self.in_vain[key] = None
         return Result.EIO
 
-    async def _fetch_strip(self, oid: int, placement: Placement) -> int:
+    async def _fetch_shard(self, oid: int, placement: Placement) -> int:
         """Has the primary rebuild the erasure-coded shard."""
-        result = await result_of(self._batcher, lambda done: self.mend(oid, done))
+        result = await result_of(self._batcher, lambda done: self.request_resync(oid, done))
         if result == Result.EIO:
             self.in_vain[ShardKey(oid, placement.index)] = None
         return result
 
     async def _revive(self, key: ShardKey, placement: Placement, newest: int) -> bool:
         """Makes the stale version of epoch ``newest`` live again, if it equals a current replica."""
-        generation, store = self._standing.generation, self._keep.shards.store
+        generation, store = self._shared.generation, self._writer.shards.store
         for node in placement.others:
             theirs = await self._finder.digest(node, key.oid) if await self._is_current(node, key, placement) else None
             if theirs is None:
@@ -277,9 +277,9 @@ class Missing:
                 ours = await self._executor.run(partial(digest, store, key, epoch=newest, without_zeros=without_zeros))
             except (ObjectNotFound, ShardCorrupt):
                 return False
-            if ours != theirs.digest or self._standing.generation != generation or self._standing.removed_here(key.oid):
+            if ours != theirs.digest or self._shared.generation != generation or self._shared.removed_here(key.oid):
                 return False
-            return not await self._keep.revive(key, newest)
+            return not await self._writer.revive(key, newest)
         return False
 
     async def _is_current(self, node: NodeId, key: ShardKey, placement: Placement) -> bool:

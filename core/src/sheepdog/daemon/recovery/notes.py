@@ -32,7 +32,7 @@ from dataclasses import asdict, dataclass, field, fields
 from itertools import chain, islice
 from struct import Struct
 
-from sheepdog.daemon.objects.unsettled import Marks
+from sheepdog.daemon.objects.divergent import Marks
 from sheepdog.daemon.storage.manifest import ACTIVE_FILE, INTENTS_FILE, RECOVERY_STATE, REMOVED_FILE
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
@@ -61,13 +61,14 @@ def _check(oid: int, epoch: int) -> int:
 
 @dataclass(slots=True)
 class Progress:
-    """How far recovery has come. ``gathered`` is the last clean epoch.
+    """How far recovery has come.
 
     :param ctime: of the cluster that this state belongs to.
+    :param clean_epoch: the last epoch in which all members finished recovery.
     :param retired: the store is checked up to this epoch: every shard that one of them excludes is marked stale.
     :param lossy: shards that were stored here up to this epoch may be gone, because a disk was lost.
     :param disabled: recovery is switched off for the cluster.
-    :param gathered_with: by node, the last clean epoch of which it was a member. It had handed over all that it held
+    :param clean_epoch_of: by node, the last clean epoch of which it was a member. It had handed over all that it held
         before that epoch.
     :param disks: the directories that have stored objects. If one of them is absent, shards may be missing.
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
@@ -75,12 +76,12 @@ class Progress:
     """
 
     ctime: int = 0
-    gathered: int = 0
+    clean_epoch: int = 0
     retired: int = 0
     lossy: int = 0
     disabled: bool = False
     disks: list[str] = field(default_factory=list)
-    gathered_with: dict[str, int] = field(default_factory=dict)
+    clean_epoch_of: dict[str, int] = field(default_factory=dict)
     lowered: list[list[int]] = field(default_factory=list)
 
     def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
@@ -89,10 +90,17 @@ class Progress:
         lowered = [(epoch, {vid: copies}) for epoch, vid, copies in self.lowered if self.retired <= epoch <= last]
         return sorted(epochs + lowered, key=lambda one: one[0])
 
-    def learn(self, gathered_with: Mapping[str, int]) -> None:
-        """Adds to ``gathered_with``, in a new dictionary: a worker thread may be saving the old one."""
-        known = self.gathered_with
-        self.gathered_with = known | {node: max(epoch, known.get(node, 0)) for node, epoch in gathered_with.items()}
+    def learn(self, clean_epoch_of: Mapping[str, int]) -> None:
+        """Adds to ``clean_epoch_of``, in a new dictionary: a worker thread may be saving the old one."""
+        known = self.clean_epoch_of
+        self.clean_epoch_of = known | {node: max(epoch, known.get(node, 0)) for node, epoch in clean_epoch_of.items()}
+
+
+# The key of each field in ``recovery.state``. Other releases read the same file.
+_STORED_KEYS = {row.name: row.name for row in fields(Progress)} | {
+    "clean_epoch": "gathered",
+    "clean_epoch_of": "gathered_with",
+}
 
 
 class Notes(Marks):
@@ -165,15 +173,15 @@ def read_progress(base: str) -> Progress:
     """Reads ``recovery.state`` in the base directory. A damaged file counts as absent. Changes nothing."""
     try:
         found = json.loads(read_state_file(base, RECOVERY_STATE) or b"{}")
-        known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
+        known = {name: found[key] for name, key in _STORED_KEYS.items() if key in found}
         disks = known.pop("disks", [])
-        gathered_with = dict(known.pop("gathered_with", {}))
+        clean_epoch_of = dict(known.pop("clean_epoch_of", {}))
         lowered = [[epoch, vid, copies] for epoch, vid, copies in known.pop("lowered", [])]
-        if not all(isinstance(value, int) for value in chain(known.values(), gathered_with.values(), *lowered)):
+        if not all(isinstance(value, int) for value in chain(known.values(), clean_epoch_of.values(), *lowered)):
             raise ValueError("not a number")
         if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
             raise ValueError("not a list of disks")
-        return Progress(**known, disks=disks, gathered_with=gathered_with, lowered=lowered)
+        return Progress(**known, disks=disks, clean_epoch_of=clean_epoch_of, lowered=lowered)
     except (OSError, ValueError, TypeError) as error:
         logger.warning("%s is ignored: %s", os.path.join(base, RECOVERY_STATE), error)
     return Progress()
@@ -229,7 +237,7 @@ class FileNotes(Notes):
             self._save()
 
     def _save(self) -> None:
-        data = json.dumps(asdict(self.progress)).encode()
+        data = json.dumps({_STORED_KEYS[name]: value for name, value in asdict(self.progress).items()}).encode()
         try:
             self._reserve.use(lambda: write_state_file(self._base, RECOVERY_STATE, data))
         except OSError as error:

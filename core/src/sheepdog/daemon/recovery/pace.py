@@ -16,16 +16,16 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 
-LOOK_S = 0.5  # the longest wait between two checks whether the recovery was replaced
+POLL_S = 0.5  # the longest wait between two checks whether the recovery was replaced
 PIECE_BYTES = 4 << 20  # a whole object of the default size
 PIECE_BYTES_URGENT = 512 << 10  # the waiting client may have small requests in flight too
 PIECE_BYTES_MIN = 256 << 10  # while clients are active
 WRITE_BYTES = 2 << 20
 AHEAD = 3  # pieces of one object in flight, if it is urgent or no client is active
-LOOK_AGAIN_S = 0.004  # counting the requests several times for each piece would cost 5 % of its CPU
+SAMPLE_S = 0.004  # counting the requests several times for each piece would cost 5 % of its CPU
 BUSY_S = 0.1  # the node counts as busy for this long after a client's last request
 STAND_BACK_S = 0.1  # the longest wait for an urgent object whose sources are slow
-BREATH_S = 0.004  # a piece has the bytes that the rate allows in this time
+YIELD_S = 0.004  # a piece has the bytes that the rate allows in this time
 REQUEST_BYTES = 16 << 10  # a smaller answer costs as much as one of this size
 DEBT_S_MAX = 0.5  # the longest time for which other objects wait to make up for urgent transfers
 HEAD_START_S = 0.4  # for the guests in a new epoch, whose requests need new connections, leases and replicas
@@ -49,7 +49,7 @@ class Pace:
         self._seen = 0
         self._seen_at = -RECENT_S
         self._told_at = -BUSY_S
-        self._look_at = 0.0
+        self._sample_at = 0.0
         self._throttle = (0, 0, False)
         self._changed = anyio.Event()
         self._window_began = 0.0
@@ -86,22 +86,22 @@ class Pace:
                 self._started += 1
                 return
             self._changed = anyio.Event()
-            with anyio.move_on_after(min(until - now, LOOK_S)):
+            with anyio.move_on_after(min(until - now, POLL_S)):
                 await self._changed.wait()
 
-    def look(self) -> None:
+    def sample(self) -> None:
         """Samples the request count. A timer calls it, so that a new recovery does not take old requests as recent."""
         now = self._clock.monotonic()
-        if now < self._look_at:
+        if now < self._sample_at:
             return  # sampling costs more than the decisions that depend on it
-        self._look_at = now + LOOK_AGAIN_S
+        self._sample_at = now + SAMPLE_S
         requests = self._requests()
         if requests != self._seen:
             self._seen, self._seen_at = requests, now
 
     def busy_here(self) -> bool:
         """Whether this node has client requests. Busy sources do not count, or two nodes would keep each other busy."""
-        self.look()
+        self.sample()
         return self._clock.monotonic() - self._seen_at < BUSY_S
 
     def busy(self) -> bool:
@@ -114,7 +114,7 @@ class Pace:
         :param began_s: when this node took up the epoch.
         :param needed: whether requests may be waiting for such a pass.
         """
-        self.look()
+        self.sample()
         if began_s - self._seen_at < RECENT_S:
             while not needed() and self._clock.monotonic() - began_s < HEAD_START_S:
                 await anyio.sleep(HEAD_START_STEP_S)
@@ -173,14 +173,14 @@ class Pace:
             return PIECE_BYTES_URGENT
         if not self.busy():
             return PIECE_BYTES
-        return min(max(int(self._rate() * BREATH_S) // PIECE_BYTES_MIN, 1) * PIECE_BYTES_MIN, PIECE_BYTES)
+        return min(max(int(self._rate() * YIELD_S) // PIECE_BYTES_MIN, 1) * PIECE_BYTES_MIN, PIECE_BYTES)
 
     def received(self, count: int) -> None:
         """Counts a reply of ``count`` bytes. The next piece waits until the rate has allowed them."""
         self.received_bytes += count
         if self.busy():
             now = self._clock.monotonic()
-            paid_at = max(self._next_piece, now - BREATH_S) + max(count, REQUEST_BYTES) / self._rate()
+            paid_at = max(self._next_piece, now - YIELD_S) + max(count, REQUEST_BYTES) / self._rate()
             self._next_piece = min(paid_at, now + DEBT_S_MAX)
 
     def _quick(self, oid: int) -> bool:
@@ -194,7 +194,7 @@ class Pace:
         """The number of bytes of the object to collect before a worker thread writes them."""
         return 0 if oid in self._urgent or self.busy() else WRITE_BYTES
 
-    async def breath(self, oid: int) -> bool:
+    async def wait_turn(self, oid: int) -> bool:
         """Waits until the next piece may be fetched. The caller passes the result to ``over`` after the fetch."""
         stood_back = False
         while oid not in self._urgent:

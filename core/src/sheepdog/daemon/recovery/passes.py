@@ -10,11 +10,11 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.batches import Batches
 from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
@@ -29,14 +29,14 @@ class Passes:
         self,
         missing: Missing,
         batches: Batches | None,
-        aside: Aside | None,
+        marker: StaleMarker | None,
         crowding: Crowding,
         pace: Pace,
         parallel: int,
     ) -> None:
         self._missing = missing
         self._batches = batches
-        self._aside = aside
+        self._marker = marker
         self._crowding = crowding
         self._pace = pace
         self._parallel = parallel
@@ -63,8 +63,8 @@ class Passes:
                     await missing.bring(key)
 
         while not halted() and (some := list(islice(listed, AT_ONCE))):
-            if self._batches and self._aside and self._batches.usable and not self._pace.throttle()[2]:
-                missing.arrived(await self._batches.revive(some, self._aside.handed))
+            if self._batches and self._marker and self._batches.usable and not self._pace.throttle()[2]:
+                missing.arrived(await self._batches.revive(some, self._marker.handed))
                 due = [key for key in some if key in missing.todo and key not in missing.misplaced]
                 missing.arrived(await self._batches.fetch([k for k in due if not await self._pauses(k)], halted))
             left = (key for key in some if key in missing.todo)

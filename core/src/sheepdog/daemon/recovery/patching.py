@@ -21,9 +21,9 @@ from sheepdog.daemon.recovery.batches import Batches
 from sheepdog.daemon.recovery.differences import RUNS_MAX, runs_of, worth_comparing
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.patch_bases import RELATIVE, Relative, for_relative
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE
-from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
 from sheepdog.errors import SheepdogError
@@ -53,12 +53,17 @@ class Patcher:
     """Computes the patches for the objects of which this node is the primary."""
 
     def __init__(
-        self, finder: Finder, standing: Standing, wanted: Wanted, executor: Executor, batches: Batches | None
+        self,
+        finder: Finder,
+        shared: RecoveryState,
+        references: ReferenceChecker,
+        executor: Executor,
+        batches: Batches | None,
     ) -> None:
         self._batches = batches
         self._finder = finder
-        self._standing = standing
-        self._wanted = wanted
+        self._shared = shared
+        self._references = references
         self._executor = executor
 
     async def plan(self, oid: int, placement: Placement, there: Mapping[int, Answer]) -> Patches | None:
@@ -87,11 +92,12 @@ class Patcher:
 
     async def disagree(self, oid: int, placement: Placement) -> bool:
         """Whether the fingerprints show that the live shards do not fit together, as they do during a write, too."""
-        if not _has_fingerprints(placement) or self._standing.must_mend(oid):
+        if not _has_fingerprints(placement) or self._shared.needs_resync(oid):
             return False
         ask, scheme = self._finder.ask_fingerprints, placement.scheme
         asked = {
-            at: partial(ask, node, ShardKey(oid, at), placement, LIVE) for at, node in enumerate(placement.holders)
+            at: partial(ask, node, ShardKey(oid, at), placement, LIVE)
+            for at, node in enumerate(placement.replica_nodes)
         }
         try:
             have = {at: one.content for at, one in (await each(asked)).items() if one.content is not None}
@@ -105,7 +111,9 @@ class Patcher:
         if self._batches is None:
             return None if indexes else {}
         ask, field = self._batches.relative, placement.scheme.field_polynomial
-        answers = await each({at: partial(ask, placement.holders[at], ShardKey(oid, at), field) for at in indexes})
+        answers = await each(
+            {at: partial(ask, placement.replica_nodes[at], ShardKey(oid, at), field) for at in indexes}
+        )
         length = fingerprints.length_for(placement.shard_bytes)
         found = {at: one for at, one in answers.items() if one and len(one.fingerprints) == (length if one.oid else 0)}
         return found if len(found) == len(indexes) else None
@@ -120,7 +128,7 @@ class Patcher:
     ) -> Patches | None:
         scheme, ask = placement.scheme, self._finder.ask_fingerprints
         asked = {
-            index: partial(ask, placement.holders[index], ShardKey(oid, index), placement, version)
+            index: partial(ask, placement.replica_nodes[index], ShardKey(oid, index), placement, version)
             for index, version in versions.items()
         }
         answers = await each(asked)
@@ -130,11 +138,13 @@ class Patcher:
         size, found = placement.shard_bytes, Found()
         have |= {index: one.fingerprints or bytes(fingerprints.length_for(size)) for index, one in relatives.items()}
         for index in sorted(have.keys() - stale):
-            found.add(index, placement.holders[index], answers[index])
+            found.add(index, placement.replica_nodes[index], answers[index])
         if len(found.parts) < scheme.shards_to_read:
-            gathered, skip_own = self._standing.progress.gathered, placement.index in stale
-            found = await self._finder.find(oid, placement, scheme.shards_to_read, gathered, skip_own=skip_own, ask=ask)
-            if len(found.parts) < scheme.shards_to_read or not await self._wanted.again(oid, found.version):
+            clean_epoch, skip_own = self._shared.progress.clean_epoch, placement.index in stale
+            found = await self._finder.find(
+                oid, placement, scheme.shards_to_read, clean_epoch, skip_own=skip_own, ask=ask
+            )
+            if len(found.parts) < scheme.shards_to_read or not await self._references.again(oid, found.version):
                 return None
         right = {index: shard_from(scheme, found.parts, index) for index in have}
         wrong = {index: fingerprints.differing(have[index], right[index]) for index in have}

@@ -20,9 +20,9 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.batches import SHARDS_MAX, Batches
 from sheepdog.daemon.recovery.fetch import Finder, indexes
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
-from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
@@ -45,8 +45,8 @@ class Purger:
         executor: Executor,
         index: StaleIndex,
         finder: Finder,
-        standing: Standing,
-        wanted: Wanted,
+        shared: RecoveryState,
+        references: ReferenceChecker,
         batches: Batches | None = None,
     ) -> None:
         self._batches = batches
@@ -56,8 +56,8 @@ class Purger:
         self._executor = executor
         self._index = index
         self._finder = finder
-        self._wanted = wanted
-        self._standing = standing
+        self._references = references
+        self._shared = shared
         self._purges = 0
 
     async def purge(self, generation: int, again: bool) -> None:
@@ -70,16 +70,16 @@ class Purger:
         number, pause_s = self._purges, RETRY_S
 
         def due() -> bool:
-            return generation == self._standing.generation
+            return generation == self._shared.generation
 
-        def look() -> tuple[set[ShardKey], set[ShardKey]]:
+        def scan() -> tuple[set[ShardKey], set[ShardKey]]:
             """All stale shards, and those of them to ask about."""
             stale = self._index.keys()
             return stale, stale if again else set(self._index.without_live_shard())
 
         while due() and number == self._purges:
             try:
-                stale, keys = await self._executor.run(look)
+                stale, keys = await self._executor.run(scan)
                 keys |= self._shards.suspects(stale)  # a damaged live shard does not replace a stale one
                 kept = await self._needed(keys, generation, recovered=not again)
                 await self._executor.run(partial(self._index.purge, due, kept))
@@ -97,11 +97,11 @@ class Purger:
 
         This is for a disk that is full of stale shards, on which recovery could not end otherwise.
         """
-        generation = self._standing.generation
+        generation = self._shared.generation
         keys = await self._executor.run(self._index.keys)
         unneeded = {key.oid for key in keys} - await self._needed(keys, generation, recovered=False)
         dropped = await self._executor.run(
-            partial(self._index.drop, lambda: generation == self._standing.generation, unneeded)
+            partial(self._index.drop, lambda: generation == self._shared.generation, unneeded)
         )
         if dropped:
             logger.info("freed space by removing unneeded stale objects: %d", dropped)
@@ -115,14 +115,14 @@ class Purger:
         needed: set[int] = set()
         ordered, complete = sorted(keys), set[int]()
         for first in range(0, len(ordered), SHARDS_MAX):
-            if self._batches is not None and self._batches.usable and generation == self._standing.generation:
+            if self._batches is not None and self._batches.usable and generation == self._shared.generation:
                 complete |= await self._batches.complete(ordered[first : first + SHARDS_MAX])
         remaining = (key for key in ordered if key.oid not in complete)
 
         async def work() -> None:
             for key in remaining:
                 try:
-                    if generation != self._standing.generation or await self._is_needed(key, recovered):
+                    if generation != self._shared.generation or await self._is_needed(key, recovered):
                         needed.add(key.oid)
                 except SheepdogError as error:
                     logger.debug("oid=%016x is kept: %s", key.oid, error)
@@ -135,20 +135,20 @@ class Purger:
 
     async def _is_needed(self, key: ShardKey, recovered: bool) -> bool:
         """:raises SheepdogError: a replica node does not answer, or a block map cannot be read."""
-        placement, live, removed = self._placer.placement(key.oid), 0, self._standing.removed_in(key.oid)
-        for node, index in zip(placement.holders, indexes(placement), strict=True):
+        placement, live, removed = self._placer.placement(key.oid), 0, self._shared.removed_in(key.oid)
+        for node, index in zip(placement.replica_nodes, indexes(placement), strict=True):
             answer = await self._finder.ask(node, ShardKey(key.oid, index), placement, self._state.epoch, length=0)
             if answer.version == LIVE and not answer.is_intact:
-                return await self._wanted.in_use(key.oid)
+                return await self._references.in_use(key.oid)
             live, removed = live + (answer.version == LIVE), max(removed, answer.removed)
-        enough_nodes = len(placement.holders) >= placement.scheme.shards_to_read
-        if enough_nodes and live == len(placement.holders):
+        enough_nodes = len(placement.replica_nodes) >= placement.scheme.shards_to_read
+        if enough_nodes and live == len(placement.replica_nodes):
             return False
         if enough_nodes and not live and recovered and self._placer.has_form(key):
             # Recovery has found that the object was removed. Only a block map can contradict that.
-            return await self._wanted.named(key.oid)
-        if self._standing.progress.gathered != self._state.epoch:
+            return await self._references.named(key.oid)
+        if self._shared.progress.clean_epoch != self._state.epoch:
             version = await self._executor.run(partial(self._index.newest, key))
-            if removed < version and self._wanted.may_be_new(key.oid, version):
+            if removed < version and self._references.may_be_new(key.oid, version):
                 return True  # recovery has yet to fetch it, and its map entry may still be on the way
-        return await self._wanted.in_use(key.oid)
+        return await self._references.in_use(key.oid)

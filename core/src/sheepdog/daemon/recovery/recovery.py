@@ -3,13 +3,13 @@
 These steps follow each change of the members, the disks or a replica count:
 
 1. *Mark stale.* A shard that the ring no longer assigns to this node becomes stale, with the last epoch in which it was
-   valid (``aside``). If several epochs have passed, a shard must have belonged here in each of them, or it has missed
-   changes. Until that is checked, ``Shards.gate`` makes requests for such shards retry.
+   valid (``stale_marker``). If several epochs have passed, a shard must have belonged here in each of them, or it has
+   missed changes. Until that is checked, ``Shards.gate`` makes requests for such shards retry.
 2. *List.* The other members report their live and stale objects (``lister``), from which the node derives its missing
    shards. In a large cluster that was clean before a single membership change, it asks only the previous replica nodes
    of its objects and the new members.
 3. *Fetch.* The node finds (``fetch``) and stores (``missing``) each shard, inodes first. The primary rebuilds
-   erasure-coded shards (``settle``). A shard that a request needs is fetched at once. The shards of a node that is
+   erasure-coded shards (``resyncer``). A shard that a request needs is fetched at once. The shards of a node that is
    expected back wait for its return (``deferral``).
 4. *Finish.* A member announces completion when it misses nothing, and the ring has enough zones to read all that it
    stores. When all members have done so, they delete the stale shards that are not needed (``purge``).
@@ -30,13 +30,11 @@ from sheepdog.daemon.interfaces import Awaited, Objects, PeerCaller, RecoverySta
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.allowance import Allowance, Allowances, Answered
-from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.batches import Batches
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import Finder, RingOf
-from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.lister import LIST_RETRY_S, Lister
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.notes import Notes, Progress
@@ -44,15 +42,17 @@ from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.patching import Patcher
 from sheepdog.daemon.recovery.purge import Purger
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.recovery.returning import Returning
 from sheepdog.daemon.recovery.serve import VersionServer
-from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.staging import Staging
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.recovery.unchanged import Ask
 from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
-from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -117,56 +117,56 @@ class Recovery:
         self._spawn = spawn
         self._parallel = PARALLEL_PER_DISK * max(1, disks)
         self._deferral = Deferral(state, placer, clock, delay_s)
-        self.standing = standing = Standing(state, notes if notes is not None else Notes(), wildcard=wildcard)
-        self._keep = Keeper(state, shards, batcher)
+        self.shared = shared = RecoveryState(state, notes if notes is not None else Notes(), wildcard=wildcard)
+        self._writer = ShardWriter(state, shards, batcher)
         self._index = StaleIndex(self._store)
         reader = VersionReader(self._store, self._index) if shards is not None else None
-        answers = VersionServer(state, shards, reader, standing, lambda: self.pace.busy_here())
+        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here())
         self.serve, self.point = answers.serve, answers.point
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + self._parallel // 2, rate)
         self.throttle, self.set_throttle, self.hurried = self.pace.throttle, self.pace.set_throttle, self.pace.hurried
-        self.finder = Finder(state, peers, executor, reader, standing, self.pace, shards, ring_of)
-        self._crowding = Crowding(state, standing, placer, self._keep, self._index, executor, clock)
-        self._wanted = wanted = Wanted(state, standing, batcher, gateway)
+        self.finder = Finder(state, peers, executor, reader, shared, self.pace, shards, ring_of)
+        self._crowding = Crowding(state, shared, placer, self._writer, self._index, executor, clock)
+        self._references = references = ReferenceChecker(state, shared, batcher, gateway)
         self.missing = missing = Missing(
-            standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, batcher, spawn,
+            shared, self._writer, references, self.finder, self._index, state, placer, peers, executor, batcher, spawn,
             self.pace, lambda: self._wake.set(),
         )  # fmt: skip
         self._wake = anyio.Event()
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
-        self.look, self.patch = missing.look, self._keep.patch
-        self.mend, self.must_mend = missing.mend, standing.must_mend
+        self.read_remote, self.patch = missing.read_remote, self._writer.patch
+        self.request_resync, self.needs_resync = missing.request_resync, shared.needs_resync
         self._lister = Lister(
             state, peers, placer, self.finder, executor, lambda *who: gateway().primary.former.met(*who), ask
         )
-        self.mender: Mender | None = None
-        self._aside: Aside | None = None
+        self.resyncer: Resyncer | None = None
+        self._marker: StaleMarker | None = None
         self._purger: Purger | None = None
         self.sweeper: Sweeper | None = None
         self._record: ChangeRecord | None = None
         self.batches: Batches | None = None
         if shards is not None:
-            self._record = ChangeRecord(state, shards, standing.unsettled)
+            self._record = ChangeRecord(state, shards, shared.divergent)
             if ask is not None:
-                self.batches = Batches(state, shards, placer, standing, self._index, self.pace, executor, batcher, ask)
+                self.batches = Batches(state, shards, placer, shared, self._index, self.pace, executor, batcher, ask)
             self._purger = Purger(
-                state, shards, placer, executor, self._index, self.finder, standing, wanted, self.batches
+                state, shards, placer, executor, self._index, self.finder, shared, references, self.batches
             )
-            self._aside = Aside(
-                state, standing, shards, placer, executor, self._index, self.finder.ring, self._keep.in_lanes
+            self._marker = StaleMarker(
+                state, shared, shards, placer, executor, self._index, self.finder.ring, self._writer.in_queues
             )
-            self.mender = Mender(
-                missing, standing, self._keep, wanted, self.finder, state, placer, shards, executor, batcher, spawn,
-                self.pace, Patcher(self.finder, standing, wanted, executor, self.batches),
+            self.resyncer = Resyncer(
+                missing, shared, self._writer, references, self.finder, state, placer, shards, executor, batcher, spawn,
+                self.pace, Patcher(self.finder, shared, references, executor, self.batches),
             )  # fmt: skip
             self.sweeper = Sweeper(
-                self.whole, wanted, self.finder, self._lister, state, placer, shards, executor, batcher, spawn
+                self.whole, references, self.finder, self._lister, state, placer, shards, executor, batcher, spawn
             )
             shards.removed = self._shard_removed
             shards.created = self._shard_created
-        self._passes = Passes(missing, self.batches, self._aside, self._crowding, self.pace, self._parallel)
-        self._returning = Returning(state, standing, self._aside, self._keep, executor, ring_of, ask)
+        self._passes = Passes(missing, self.batches, self._marker, self._crowding, self.pace, self._parallel)
+        self._returning = Returning(state, shared, self._marker, self._writer, executor, ring_of, ask)
         self.retire_all, self.retire_outdated = self._returning.retire_all, self._returning.retire_outdated
         self.note_retired = self._returning.note_retired
         self._announce = announce
@@ -190,13 +190,13 @@ class Recovery:
 
     def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects], peers: PeerCaller) -> Staging | None:
         """Returns what stages shards here, and keeps those from being marked stale. A gateway has none."""
-        if self._aside is None:
+        if self._marker is None:
             return None
         staging = Staging(
-            self._state, self._placer, scheme_of, self._keep, objects, peers, self._executor, self.pace, self._spawn,
-            lambda: self.standing.generation if self.whole() else None,
+            self._state, self._placer, scheme_of, self._writer, objects, peers, self._executor, self.pace, self._spawn,
+            lambda: self.shared.generation if self.whole() else None,
         )  # fmt: skip
-        self._aside.staged = staging.keeps
+        self._marker.staged = staging.keeps
         return staging
 
     @property
@@ -225,8 +225,8 @@ class Recovery:
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """Starts a recovery because the volume's replica count has changed."""
-        if after < before and self._aside is not None and self._record is not None:
-            self._aside.add((vid, after))
+        if after < before and self._marker is not None and self._record is not None:
+            self._marker.add((vid, after))
             self._record.copies_lowered()
             self._save_soon()
         self.membership_changed(self._state.ring, False)
@@ -234,7 +234,7 @@ class Recovery:
     def volume_deleted(self) -> None:
         """Schedules a sweep for orphans, and recovers again if missing shards belonged to a deleted volume."""
         self._deleted_meanwhile = self._active
-        if not self._active and any(self._wanted.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
+        if not self._active and any(self._references.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
             self.membership_changed(self._state.ring, False)
         if self.sweeper is not None:
             self.sweeper.soon()
@@ -244,14 +244,14 @@ class Recovery:
         state = self._state
         if not self._started:
             self._start()
-        self.standing.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
-        if self._aside is not None:
-            self._aside.add(lifted=lifted)
-            if self._aside.blocks:
-                self._spawn(self._open_gate, self._aside)
+        self.shared.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
+        if self._marker is not None:
+            self._marker.add(lifted=lifted)
+            if self._marker.blocks:
+                self._spawn(self._open_gate, self._marker)
         self._doubts += not lifted
         self._returning.served()
-        self.standing.generation += 1
+        self.shared.generation += 1
         self._pending = (old_ring, lifted or (self._pending is not None and self._pending[1]))
         self._deferral.members_changed(old_ring)
         self._waiting_for = ()
@@ -262,7 +262,7 @@ class Recovery:
 
     def resumed(self) -> None:
         """The cluster continues in its epoch after a clean shutdown, so there is nothing to recover."""
-        if not self._started and self.standing.notes.progress.ctime == self._state.ctime:
+        if not self._started and self.shared.notes.progress.ctime == self._state.ctime:
             self._start(crashed=False)
             if self.clean_epoch != self._state.epoch:  # others had not finished, and need to hear again that we have
                 self.membership_changed(self._state.ring, False)
@@ -271,27 +271,27 @@ class Recovery:
         """Resumes from the saved state of an earlier process, if that belongs to this cluster."""
         self._started = True
         state = self._state
-        noted = self.standing.notes.progress
+        noted = self.shared.notes.progress
         if noted.ctime != state.ctime:
             progress = Progress(ctime=state.ctime, disabled=state.recovery_disabled)
-            self.standing.progress = self.standing.notes.progress = progress
-            self.standing.notes.forget_removals()
-            self._look_for_disks()
+            self.shared.progress = self.shared.notes.progress = progress
+            self.shared.notes.forget_removals()
+            self._record_disks()
         else:
-            self.standing.progress = noted
-            if noted.retired and not self._returning.fresh and self._aside is not None:
+            self.shared.progress = noted
+            if noted.retired and not self._returning.fresh and self._marker is not None:
                 # The earlier process may have ended before it checked the store against some epochs.
-                self._aside.missed(noted.unchecked(state.epoch))
-            self._look_for_disks()
+                self._marker.missed(noted.unchecked(state.epoch))
+            self._record_disks()
             if crashed and not self._returning.fresh:
-                marked = self.standing.notes.recall()
-                self.standing.unsettled.be_cautious(marked)
+                marked = self.shared.notes.recall()
+                self.shared.divergent.be_cautious(marked)
                 if marked:
                     logger.info("objects whose replicas may differ: %d", len(marked))
 
     def enabled_changed(self) -> None:
         """Applies the cluster-wide switch that enables or disables recovery."""
-        self.standing.progress.disabled = self._state.recovery_disabled
+        self.shared.progress.disabled = self._state.recovery_disabled
         self._save_soon()
         self._wake.set()
 
@@ -305,7 +305,7 @@ class Recovery:
         """Records that ``node`` has finished ``epoch``. When all members have, the stale shards are purged."""
         done = self._complete.setdefault(epoch, set())
         state = self._state
-        if node in done or epoch == self.standing.progress.gathered:
+        if node in done or epoch == self.shared.progress.clean_epoch:
             self._doubts += 1  # it has recovered again, and may have found objects that others lack
         done.add(node)
         if epoch != state.epoch or len(done) < len(state.ring.nodes):
@@ -314,14 +314,14 @@ class Recovery:
             return
         self._complete = {}
         self._deferral.clear()
-        if self._aside is not None:
-            self._aside.handed = {}
-        self.standing.notes.forget_removals()
+        if self._marker is not None:
+            self._marker.handed = {}
+        self.shared.notes.forget_removals()
         logger.info("all nodes are recovered, epoch %d", epoch)
-        again = self.standing.progress.gathered == epoch
-        self.standing.progress.gathered = epoch
-        self.standing.progress.learn({member.id.text: epoch for member in state.ring.nodes})
-        self.standing.unsettled.trust()
+        again = self.shared.progress.clean_epoch == epoch
+        self.shared.progress.clean_epoch = epoch
+        self.shared.progress.learn({member.id.text: epoch for member in state.ring.nodes})
+        self.shared.divergent.trust()
         if not self._active:
             self._purge_soon(again)
         self._save_soon()
@@ -334,37 +334,37 @@ class Recovery:
     @property
     def divergent(self) -> bool:
         """Whether any object is marked for resync."""
-        return bool(self.standing.unsettled.oids)
+        return bool(self.shared.divergent.oids)
 
     @property
     def clean_epoch(self) -> int:
         """The newest epoch in which all members finished recovery, as far as this sheep knows."""
-        return self.standing.progress.gathered
+        return self.shared.progress.clean_epoch
 
     def whole(self) -> bool:
         """Whether the current epoch is clean, and this node is neither recovering nor missing a shard."""
-        return not self._active and not self.missing.in_vain and self.standing.progress.gathered == self._state.epoch
+        return not self._active and not self.missing.in_vain and self.shared.progress.clean_epoch == self._state.epoch
 
     def reset(self) -> None:
         """Discards all state, because the cluster was formatted."""
         self._started = self._returning.fresh = True
-        self._lister.begin_anew()
+        self._lister.formatted()
         self._deferral.clear()
         self._complete = {}
-        self.standing.notes.forget_removals()
+        self.shared.notes.forget_removals()
         self.missing.todo, self.missing.in_vain = {}, {}
         self._pending = None
         self._active = False
         self._doubts_over = self._doubts
         self.finder.forget_rings()
         self._index.forget()
-        self.standing.unsettled.forget()
-        self.standing.unsettled.turn(())
-        self.standing.unsettled.turn(())
-        if self._aside is not None:
-            self._aside.clear()
-        self.standing.progress = self.standing.notes.progress = Progress(ctime=self._state.ctime, gathered=1, retired=1)
-        self._look_for_disks()
+        self.shared.divergent.forget()
+        self.shared.divergent.turn(())
+        self.shared.divergent.turn(())
+        if self._marker is not None:
+            self._marker.clear()
+        self.shared.progress = self.shared.notes.progress = Progress(ctime=self._state.ctime, clean_epoch=1, retired=1)
+        self._record_disks()
         self._save_soon()
 
     async def cleanup(self) -> None:
@@ -380,17 +380,17 @@ class Recovery:
     def _purge_soon(self, again: bool) -> None:
         """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
         if self._purger is not None:
-            self._spawn(self._purger.purge, self.standing.generation, again)
+            self._spawn(self._purger.purge, self.shared.generation, again)
         self.volume_deleted()  # sweeps for volumes that were deleted before or during the recovery
 
     def _save_soon(self) -> None:
-        self._spawn(self.standing.save, self._executor)
+        self._spawn(self.shared.save, self._executor)
 
     # ---- disks
 
-    def _look_for_disks(self) -> None:
+    def _record_disks(self) -> None:
         """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch."""
-        progress = self.standing.progress
+        progress = self.shared.progress
         disks = list(self._store().weights()) if self._shards is not None else []
         gone = sorted(set(progress.disks).difference(disks))
         if gone:
@@ -402,7 +402,7 @@ class Recovery:
 
     async def data_lost(self, epoch: int) -> None:
         """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
-        notes = self.standing.notes
+        notes = self.shared.notes
         if notes.progress.ctime != self._state.ctime:
             self._returning.fresh = True
             notes.progress = Progress(ctime=self._state.ctime)
@@ -413,7 +413,7 @@ class Recovery:
 
     def lost_disk(self) -> None:
         """Records the loss of a disk, after which the lack of a shard here proves nothing up to this epoch."""
-        self.standing.progress.lossy = self._state.epoch
+        self.shared.progress.lossy = self._state.epoch
         self._save_soon()
         self.disks_changed()
 
@@ -429,7 +429,7 @@ class Recovery:
 
     def disks_changed(self) -> None:
         """Starts a recovery after a disk was added or removed."""
-        self._look_for_disks()
+        self._record_disks()
         self._index.forget()
         self.membership_changed(self._state.ring, False)
 
@@ -444,7 +444,7 @@ class Recovery:
 
     def tick(self) -> None:
         """Called from a timer."""
-        self.pace.look()
+        self.pace.sample()
         self._allowance.tick()
         if self._record is not None:
             self._record.tick()
@@ -463,16 +463,16 @@ class Recovery:
 
     def _shard_removed(self, key: ShardKey) -> None:
         """Records a removal before it is made, so that older versions of the object cannot come back."""
-        self._keep.shards.touched(key)
-        if self.standing.progress.gathered != self._state.epoch or self._active:
-            self.standing.notes.note_removal(key.oid, self._state.epoch)
+        self._writer.shards.touched(key)
+        if self.shared.progress.clean_epoch != self._state.epoch or self._active:
+            self.shared.notes.note_removal(key.oid, self._state.epoch)
         self.missing.todo.pop(key, None)
         self.missing.no_room.pop(key, None)
 
     def _shard_created(self, key: ShardKey) -> None:
-        self._keep.shards.touched(key)
-        if key.oid in self.standing.notes.removed:
-            self.standing.notes.forget_removal(key.oid)
+        self._writer.shards.touched(key)
+        if key.oid in self.shared.notes.removed:
+            self.shared.notes.forget_removal(key.oid)
 
     # ---- the background task
 
@@ -494,11 +494,11 @@ class Recovery:
                 if not self._replaced() and not self.missing.todo and not await self._try(self._finish):
                     self._wake.set()
 
-    async def _open_gate(self, aside: Aside) -> None:
+    async def _open_gate(self, marker: StaleMarker) -> None:
         """Checks the store if ``run`` is late, because the replaced recovery may be waiting for a gated shard."""
         await anyio.sleep(RETRY_S)
-        while self._pending is not None and aside.blocks:
-            await self._try(partial(aside.check, self._pending[1]))
+        while self._pending is not None and marker.blocks:
+            await self._try(partial(marker.check, self._pending[1]))
             await anyio.sleep(RETRY_S)
 
     async def _try(self, step: Callable[[], Awaitable[bool | None]]) -> bool:
@@ -506,7 +506,7 @@ class Recovery:
         try:
             return bool(await step())
         except StoreDeviceError as error:
-            await self._keep.disk_failed(error)
+            await self._writer.disk_failed(error)
         except SheepdogError as error:
             logger.warning("recovery will retry: %s", error)
             await anyio.sleep(RETRY_S)
@@ -521,34 +521,34 @@ class Recovery:
     async def _prepare(self, old_ring: Ring, lifted: bool) -> bool:
         """Marks stale the shards that belong elsewhere, and lists the missing ones. False means retry."""
         epoch = self._state.epoch
-        aside = self._aside
-        if aside is None:
+        marker = self._marker
+        if marker is None:
             self.missing.todo, self.missing.in_vain, self._total = {}, {}, 0
             self._phase = RECOVERING
             return True
-        head_start = partial(self.pace.give_head_start, self._clock.monotonic(), lambda: not lifted or aside.blocks)
+        head_start = partial(self.pace.give_head_start, self._clock.monotonic(), lambda: not lifted or marker.blocks)
         await head_start()
-        await aside.check(lifted)
+        await marker.check(lifted)
         await head_start()  # a node that has just joined knows only now that there are guests
         if self._replaced():
             return True
         self._doubts_listed = self._doubts
-        settled = not self.lacking and self.clean_epoch == self._state.epoch - 1
-        others = await self._lister.others(*self._lister.sources(old_ring, settled=settled))
+        was_clean = not self.lacking and self.clean_epoch == self._state.epoch - 1
+        others = await self._lister.others(*self._lister.sources(old_ring, was_clean=was_clean))
         if self._state.epoch != epoch or self._replaced():
             return True
         if others is None:
             return False
         misplaced = await self._misplaced()
-        gathered, gathered_with = await self._lister.gathered()
-        self.standing.progress.gathered = max(self.standing.progress.gathered, gathered)
-        self.standing.progress.learn(gathered_with)
+        clean_epoch, clean_epoch_of = await self._lister.clean_epoch()
+        self.shared.progress.clean_epoch = max(self.shared.progress.clean_epoch, clean_epoch)
+        self.shared.progress.learn(clean_epoch_of)
         # ``Missing`` checks each shard again, so objects may be created or removed while the list is made.
         survey = await self._lister.survey(
             others,
             self._store(),
             self._index,
-            lambda oid: self.standing.removed_here(oid) or self._wanted.heirless(oid),
+            lambda oid: self.shared.removed_here(oid) or self._references.heirless(oid),
         )
         if survey is None:
             return self._replaced()
@@ -613,7 +613,7 @@ class Recovery:
 
     def _awaited(self) -> list[Awaited]:
         """The absent nodes to wait for. None after the loss of a disk, since an object may then lack two shards."""
-        lossy = self.standing.progress.lossy
+        lossy = self.shared.progress.lossy
         return [] if self.lacking and lossy and lossy >= self.clean_epoch else self._deferral.awaited()
 
     async def _wait_for(self, awaited: Sequence[Awaited], changes: int) -> None:
@@ -636,13 +636,13 @@ class Recovery:
         if await self._more_misplaced():
             return False
         epoch = self._state.epoch
-        again = self.standing.progress.gathered == epoch
+        again = self.shared.progress.clean_epoch == epoch
         await self._note_cramped()
         if self._replaced():
             return True
         if self.missing.in_vain:
             logger.warning("keeping the stale objects; objects missing: %d", len(self.missing.in_vain))
-        elif not await self._settled():
+        elif not await self._await_resyncs():
             return True
         else:
             self._phase = NOTIFYING
@@ -652,10 +652,10 @@ class Recovery:
                 logger.warning("completion of recovery could not be announced: %s", error)
         if self._replaced():
             return True
-        self._active = self.standing.wildcard = False
+        self._active = self.shared.wildcard = False
         if not self.missing.in_vain:
             self._doubts_over = self._doubts_listed
-            if self.standing.progress.gathered == self._state.epoch:
+            if self.shared.progress.clean_epoch == self._state.epoch:
                 self._purge_soon(again)
         elif self._deleted_meanwhile:
             self.volume_deleted()
@@ -664,7 +664,7 @@ class Recovery:
     async def _note_cramped(self) -> None:
         """An object that has fewer nodes than it needs shards counts as missing, so the epoch does not become clean."""
         for oid in self._cramped:
-            if await self._wanted.in_use(oid):
+            if await self._references.in_use(oid):
                 logger.warning("oid=%016x cannot be read with %s", oid, plural(self._state.ring.zones, "zone"))
                 self.missing.in_vain[ShardKey(oid)] = None
                 return
@@ -685,10 +685,10 @@ class Recovery:
         self._total += len(new)
         return bool(new) or self._replaced()
 
-    async def _settled(self) -> bool:
+    async def _await_resyncs(self) -> bool:
         """Waits for the resync of the objects that a crash may have left divergent. False if replaced meanwhile."""
-        unsettled = self.standing.unsettled
-        while unsettled.cautious and len(unsettled.oids) > len(unsettled.hopeless):
+        divergent = self.shared.divergent
+        while divergent.cautious and len(divergent.oids) > len(divergent.hopeless):
             await anyio.sleep(LIST_RETRY_S)
             if self._replaced():
                 return False

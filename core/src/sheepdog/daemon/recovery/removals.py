@@ -10,7 +10,7 @@ from sheepdog.daemon.state import OK, SheepState
 
 def nodes_removed(recovery: Recovery, state: SheepState, addresses: Iterable[str]) -> None:
     """:param addresses: those of all removed nodes."""
-    standing = recovery.standing
-    before, standing.removed_nodes = standing.removed_nodes, frozenset(addresses)
-    if standing.removed_nodes - before and state.status is OK and recovery.status().unfinished:
+    shared = recovery.shared
+    before, shared.removed_nodes = shared.removed_nodes, frozenset(addresses)
+    if shared.removed_nodes - before and state.status is OK and recovery.status().unfinished:
         recovery.membership_changed(state.ring, False)

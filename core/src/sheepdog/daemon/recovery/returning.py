@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 import anyio
 
 from sheepdog.contracts.services import Executor
-from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.fetch import RingOf
-from sheepdog.daemon.recovery.keep import Keeper
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.unchanged import Ask, changed_in_absence
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreDeviceError
@@ -28,21 +28,21 @@ class Returning:
     def __init__(
         self,
         state: SheepState,
-        standing: Standing,
-        aside: Aside | None,
-        keep: Keeper,
+        shared: RecoveryState,
+        marker: StaleMarker | None,
+        shard_writer: ShardWriter,
         executor: Executor,
         ring_of: RingOf,
         ask: Ask | None,
     ) -> None:
         """
-        :param aside: ``None`` on a gateway.
+        :param marker: ``None`` on a gateway.
         :param ring_of: reads the log, since the state has no ring of its epoch before the join.
         """
         self._state = state
-        self._standing = standing
-        self._aside = aside
-        self._keep = keep
+        self._shared = shared
+        self._marker = marker
+        self._writer = shard_writer
         self._executor = executor
         self._ring_of = ring_of
         self._ask = ask
@@ -56,49 +56,49 @@ class Returning:
 
     async def retire_all(self, epoch: int) -> None:
         self._all_stale = True
-        await self._retire(Aside.retire_all, epoch)
+        await self._retire(StaleMarker.retire_all, epoch)
 
     async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
         if not joined and self._unchecked(epoch):
             return  # the volume table is needed to tell what belonged here, and it comes with the join
         state, changed = self._state, None
         # A node that does not flush its writes may have lost any of them.
-        if self._ask and self._aside and state.thin and self._keep.shards.durable and not self._all_stale:
-            changed = await changed_in_absence(self._ask, self._standing, state.me, members, last=epoch, joined=joined)
+        if self._ask and self._marker and state.thin and self._writer.shards.durable and not self._all_stale:
+            changed = await changed_in_absence(self._ask, self._shared, state.me, members, last=epoch, joined=joined)
         if changed is None:
             await self.retire_all(epoch)
             return
         count = sum(bits.bit_count() for bits in changed.values())
         logger.info("objects that may have changed since epoch %d: %d", epoch, count)
-        await self._retire(lambda aside, valid: aside.retire_changed(changed, valid), epoch)
+        await self._retire(lambda marker, valid: marker.retire_changed(changed, valid), epoch)
 
     async def note_retired(self, epoch: int) -> None:
-        noted = self._standing.notes.progress
+        noted = self._shared.notes.progress
         if self.fresh and noted.ctime == self._state.ctime and (noted.retired != epoch or noted.lowered):
             noted.retired, noted.lowered = epoch, []
-            await self._executor.run(self._standing.notes.save)
+            await self._executor.run(self._shared.notes.save)
 
     def _unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """The epochs before ``last`` in which a live shard may have missed changes, although it belonged here later."""
-        noted = self._standing.notes.progress
+        noted = self._shared.notes.progress
         known = noted.retired and noted.ctime == self._state.ctime
         return [one for one in noted.unchecked(last) if one[0] < last] if known else []
 
-    async def _retire(self, retire: Callable[[Aside, int], Awaitable[None]], epoch: int) -> None:
+    async def _retire(self, retire: Callable[[StaleMarker, int], Awaitable[None]], epoch: int) -> None:
         self.fresh = True
-        self._standing.generation += 1
-        if self._aside is None:
+        self._shared.generation += 1
+        if self._marker is None:
             return
-        self._aside.clear()
+        self._marker.clear()
         epoch = await self._surely_valid(epoch)
         unchecked = self._unchecked(epoch)
         rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
         while True:
             try:
-                await self._aside.retire_unchecked(rings)
-                return await retire(self._aside, epoch)
+                await self._marker.retire_unchecked(rings)
+                return await retire(self._marker, epoch)
             except StoreDeviceError as error:
-                await self._keep.disk_failed(error)
+                await self._writer.disk_failed(error)
             except SheepdogError as error:
                 logger.warning("cannot mark objects stale, will retry: %s", error)
                 await anyio.sleep(RETRY_S)
@@ -108,7 +108,7 @@ class Returning:
 
         In that case the rings no longer show what belonged to it.
         """
-        noted = self._standing.notes.progress
+        noted = self._shared.notes.progress
         if noted.ctime != self._state.ctime or not 0 < noted.retired < epoch:
             return epoch
         ring = await self._ring_of(epoch)

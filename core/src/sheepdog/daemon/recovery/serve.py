@@ -12,7 +12,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -38,14 +38,14 @@ class VersionServer:
         state: SheepState,
         shards: Shards | None,
         reader: VersionReader | None,
-        standing: Standing,
+        shared: RecoveryState,
         busy: Callable[[], bool],
     ) -> None:
         """:param busy: returns whether clients are active on this node."""
         self._state = state
         self._shards = shards
         self._reader = reader
-        self._standing = standing
+        self._shared = shared
         self._busy = busy
         self.served = 0
         """The number of requests from recovering nodes so far."""
@@ -186,14 +186,18 @@ class VersionServer:
         reserved: bool = False,
         as_asked: int = 0,
     ) -> bytes:
-        lossy, removed = self._standing.progress.lossy, self._standing.removed_in(key.oid)
+        lossy, removed = self._shared.progress.lossy, self._shared.removed_in(key.oid)
         doubted = SUSPECT if suspect else not vouched
         return VERSION.pack(version, lossy, removed, doubted, self._busy(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """Answers RECOVERY_POINT with the last clean epochs. Returns the result, the variant and the body."""
-        progress = self._standing.progress
+        progress = self._shared.progress
         if progress.ctime != self._state.ctime:
             return Result.NO_OBJ, b"", b""
-        body = cbor2.dumps(progress.gathered_with)  # an older release leaves no room for it
-        return 0, VERSION.pack(progress.gathered, 0, 0, 0, 0, 0, 0), body if len(body) <= request.data_length else b""
+        body = cbor2.dumps(progress.clean_epoch_of)  # an older release leaves no room for it
+        return (
+            0,
+            VERSION.pack(progress.clean_epoch, 0, 0, 0, 0, 0, 0),
+            body if len(body) <= request.data_length else b"",
+        )

@@ -23,8 +23,8 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Objects, PeerCaller, Spawn
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
-from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.schemes import scheme_for
 from sheepdog.daemon.state import SheepState
@@ -63,7 +63,7 @@ class Staging:
         state: SheepState,
         placer: Placer,
         scheme_of: SchemeOf,
-        keep: Keeper,
+        shard_writer: ShardWriter,
         objects: Callable[[], Objects],
         peers: PeerCaller,
         executor: Executor,
@@ -75,7 +75,7 @@ class Staging:
         self._state = state
         self._placer = placer
         self._scheme_of = scheme_of
-        self._keep = keep
+        self._writer = shard_writer
         self._objects = objects
         self._peers = peers
         self._executor = executor
@@ -152,7 +152,7 @@ class Staging:
 
     def _stored(self, vids: frozenset[int]) -> list[int]:
         """The objects of these vids that follow their redundancy, without those that are only staged here."""
-        keys = (key for key in list(self._keep.shards.store.keys()) if vid_of(key.oid) in vids)
+        keys = (key for key in list(self._writer.shards.store.keys()) if vid_of(key.oid) in vids)
         return sorted({key.oid for key in keys if not always_replicated(key.oid) and self._placer.has_form(key)})
 
     def _is_due(self, oid: int, kind: Pass, scheme: RedundancyScheme) -> bool:
@@ -162,10 +162,10 @@ class Staging:
         return placement.here or kind is not Pass.PRIMARIES
 
     def _targets(self, oid: int, scheme: RedundancyScheme) -> list[tuple[NodeId, ShardKey]]:
-        holders = self._placer.placement(oid).holders_in(self._state.ring, scheme.shards)
-        if len(holders) < scheme.shards:
-            raise RequestError(f"{scheme.shards} zones are needed, and {len(holders)} are up", result=Result.HALT)
-        return [(node, ShardKey(oid, REPLICA if scheme.identical else at)) for at, node in enumerate(holders)]
+        replica_nodes = self._placer.placement(oid).replica_nodes_in(self._state.ring, scheme.shards)
+        if len(replica_nodes) < scheme.shards:
+            raise RequestError(f"{scheme.shards} zones are needed, and {len(replica_nodes)} are up", result=Result.HALT)
+        return [(node, ShardKey(oid, REPLICA if scheme.identical else at)) for at, node in enumerate(replica_nodes)]
 
     async def _find_lacking(
         self, order: commands.Stage, oids: Sequence[int], scheme: RedundancyScheme
@@ -187,7 +187,7 @@ class Staging:
     async def _send(
         self, order: commands.Stage, oid: int, scheme: RedundancyScheme, lacking: Sequence[tuple[NodeId, ShardKey]]
     ) -> None:
-        placement, store = self._placer.placement(oid), self._keep.shards.store
+        placement, store = self._placer.placement(oid), self._writer.shards.store
         own = ShardKey(oid, REPLICA if placement.identical else placement.index)
         try:
             content = await self._objects().read(oid, 0, placement.object_bytes)
@@ -207,7 +207,7 @@ class Staging:
     # ---- as a new replica node
 
     async def lacking(self, command: commands.Staged) -> Fields:
-        staged, store = self._staged.get(self._token(command), {}), self._keep.shards.store
+        staged, store = self._staged.get(self._token(command), {}), self._writer.shards.store
         keys = [_key(*pair) if isinstance(pair, list) and len(pair) == 2 else _key(0, 0) for pair in command.keys]
         noted = [key for key in keys if staged.get(key)]
         present = await self._executor.run(partial(store.existing, noted))
@@ -217,7 +217,7 @@ class Staging:
         key, size = _key(command.oid, command.shard), command.size
         content = _decoded(command.runs, min(size, self._state.object_bytes_max()))
         await self._executor.run(partial(self._check_room, key.oid))
-        token, store = self._token(command), self._keep.shards.store
+        token, store = self._token(command), self._writer.shards.store
         if self._placer.has_form(key):
             raise ProtocolError(f"oid={key.oid:016x} has that form already")
         staged = self._staged.setdefault(token, {})
@@ -225,7 +225,7 @@ class Staging:
         sparse = self._state.sparse(key.oid, reserve=command.reserved)
         # It is received like a recovered shard, so that it shares its blocks with those of the other generations.
         incoming = store.receive(key, len(content), sparse=sparse)
-        result = await self._keep.finish(key, incoming, vouched=True, content=content, replace=True)
+        result = await self._writer.finish(key, incoming, vouched=True, content=content, replace=True)
         if result:
             raise error_for(result, f"{self._state.me.id.text} cannot store a shard")
         staged[key] = True
@@ -233,7 +233,7 @@ class Staging:
 
     def _check_room(self, oid: int) -> None:
         paths = self._state.disks_for(oid)
-        for disk in self._keep.shards.store.disks():
+        for disk in self._writer.shards.store.disks():
             used, free = disk.usage.used_bytes, disk.usage.free_bytes
             if (not paths or disk.path in paths) and headroom(used + free, free) < 0:
                 raise StoreFull(f"a disk of {self._state.me.id.text} is more than {CROWDED * 100:.0f} % full")

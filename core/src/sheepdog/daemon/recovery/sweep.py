@@ -37,7 +37,7 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.lister import Lister
-from sheepdog.daemon.recovery.wanted import Wanted
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -62,7 +62,7 @@ class Sweeper:
     def __init__(
         self,
         whole: Callable[[], bool],
-        wanted: Wanted,
+        references: ReferenceChecker,
         finder: Finder,
         lister: Lister,
         state: SheepState,
@@ -74,7 +74,7 @@ class Sweeper:
     ) -> None:
         """:param whole: returns whether the current epoch is clean."""
         self._whole = whole
-        self._wanted = wanted
+        self._references = references
         self._finder = finder
         self._lister = lister
         self._state = state
@@ -150,9 +150,9 @@ class Sweeper:
 
     async def _remove(self, oids: Sequence[int], epoch: int) -> int:
         """Removes them in one batch, and returns how many are gone."""
-        removals, results = self._wanted.gateway().changes.references.removals, list[int]()
+        removals, results = self._references.gateway().changes.references.removals, list[int]()
 
-        def wanted(oid: int) -> bool:
+        def unneeded(oid: int) -> bool:
             return self._state.epoch == epoch and self._deleted(vid_of(oid))
 
         def start(done: Done) -> None:
@@ -163,7 +163,7 @@ class Sweeper:
                 ended(result)
 
             for oid in oids:
-                removals.submit(oid, removed, partial(wanted, oid))
+                removals.submit(oid, removed, partial(unneeded, oid))
 
         await result_of(self._batcher, start)
         return results.count(0)
@@ -179,7 +179,7 @@ class Sweeper:
         of: dict[int, list[int]] = {}  # for each existing volume, its deleted ancestors
         for vid in candidates:
             await checkpoint()  # there may be many, of large families
-            heirs[vid] = self._wanted.heirs(vid)
+            heirs[vid] = self._references.heirs(vid)
             for heir in heirs[vid]:
                 of.setdefault(heir, []).append(vid)
         for heir, vids in sorted(of.items()):
@@ -201,7 +201,7 @@ class Sweeper:
                     }
         for vid in sorted(candidates):
             await checkpoint()
-            if self._wanted.heirs(vid) != heirs[vid]:
+            if self._references.heirs(vid) != heirs[vid]:
                 del candidates[vid]  # some map was not read, so the next sweep retries
 
     async def _maps(self, vid: int, index_max: int) -> list[memoryview]:
@@ -222,7 +222,7 @@ class Sweeper:
         """
         found: list[Buffer] = []
         store = self._shards.store
-        for node in self._placer.placement(oid).holders:
+        for node in self._placer.placement(oid).replica_nodes:
             if node == self._state.me.id:
                 buffer = bytearray(length)
                 key = ShardKey(oid, REPLICA)

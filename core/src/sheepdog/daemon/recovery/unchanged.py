@@ -16,7 +16,7 @@ import anyio
 
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
@@ -32,7 +32,7 @@ Ask: TypeAlias = Callable[[NodeId, Fields], Awaitable[Fields]]
 
 
 async def changed_in_absence(
-    ask: Ask, standing: Standing, me: Node, members: Sequence[Node], *, last: int, joined: int
+    ask: Ask, shared: RecoveryState, me: Node, members: Sequence[Node], *, last: int, joined: int
 ) -> Bitmaps | None:
     """The objects of which the live shard here may be outdated; ``None`` if that may be any.
 
@@ -41,7 +41,7 @@ async def changed_in_absence(
     :param joined: the epoch in which it is a member again, or 0 before the join. Each node answers only when it has
         reached that epoch, so that no later change can miss this node.
     """
-    progress = standing.notes.progress
+    progress = shared.notes.progress
     since = min(last, progress.retired)  # shards that were not checked against an epoch may have missed its changes
     if not since or progress.lossy >= since:
         return None
@@ -62,9 +62,7 @@ async def changed_in_absence(
             logger.debug("a node has not sent its record of changes: %s", error)
     if not answers or not all(_covers(answer, me, others, alone=since == last) for answer in answers.values()):
         return None
-    changed = bitmaps_of(
-        [*standing.notes.recall(), *standing.unsettled.recent()]
-    )  # only this node may have these writes
+    changed = bitmaps_of([*shared.notes.recall(), *shared.divergent.recent()])  # only this node may have these writes
     for answer in answers.values():
         add_to(changed, answer["changed"])
     return changed

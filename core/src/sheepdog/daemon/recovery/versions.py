@@ -153,12 +153,12 @@ class VersionReader:
         """
         store = self._store()
 
-        def look(version: int | None) -> int:
+        def read(version: int | None) -> int:
             if version is None:
                 return store.read_into(key, view, offset_bytes=offset)
             return store.read_stale_into(key, version, view, offset_bytes=offset)
 
-        count, version = self._of_version(key, epoch, look)
+        count, version = self._of_version(key, epoch, read)
         return -1 if count is None else count, version
 
     def read_held(self, key: ShardKey, epoch: int, offset: int, length: int) -> tuple[Held | None, int]:
@@ -194,18 +194,18 @@ class VersionReader:
             room -= len(data)
         return Held(size, size, pieces)
 
-    def _of_version(self, key: ShardKey, epoch: int, look: Callable[[int | None], T]) -> tuple[T | None, int]:
+    def _of_version(self, key: ShardKey, epoch: int, read: Callable[[int | None], T]) -> tuple[T | None, int]:
         """Calls ``look(None)`` for the live shard, or else ``look(newest)`` for a recent enough stale version."""
         store = self._store()
         for _ in range(3):  # the next round finds a shard that was marked stale between two lookups
             try:
-                return look(None), LIVE
+                return read(None), LIVE
             except ObjectNotFound:
                 pass
             newest = self._index.newest(key)
             try:
                 if newest and newest >= epoch:
-                    return look(newest), newest
+                    return read(newest), newest
             except ObjectNotFound:
                 self._index.forget()
                 continue

@@ -230,7 +230,7 @@ class ClientAccess:
             if not left:
                 verdict(outcome)
 
-        def look(vid: int) -> None:
+        def check_volume(vid: int) -> None:
             def got(result: int, entry: Any) -> None:  # Any: the bytes on success
                 if result or int.from_bytes(entry, "little") != owner_of(oid):
                     answered(vid, result or DENIED)
@@ -242,7 +242,7 @@ class ClientAccess:
         if not heirs:
             verdict(DENIED)
         for vid in heirs:
-            look(vid)
+            check_volume(vid)
 
 
 def _is_block(oid: int) -> bool:

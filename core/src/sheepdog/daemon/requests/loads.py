@@ -130,7 +130,7 @@ class Loads:
         self._by_vid[vid] = volume.records
         return volume.records
 
-    def look(self) -> tuple[dict[str, Load], dict[bytes, Mapping[str, Load]]]:
+    def snapshot(self) -> tuple[dict[str, Load], dict[bytes, Mapping[str, Load]]]:
         """The total load, and that of each volume. Volumes without their own counters are under the empty name."""
         self._make_room()
         self._by_vid.clear()  # a vid may have another name by now, or counters may be free

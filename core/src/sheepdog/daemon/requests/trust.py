@@ -8,7 +8,7 @@ from sheepdog.contracts.transport import Transport
 from sheepdog.errors import NotTrusted, TransportError
 from sheepdog.model.node import NodeId
 
-LOOK_S = 5.0
+POLL_S = 5.0
 
 
 class IdleReceiver:
@@ -36,7 +36,7 @@ class IdleReceiver:
 async def distrusted(transport: Transport, node: NodeId) -> str | None:
     """Why the sheep is not trusted. ``None`` if it is, or if it does not answer, which other code detects."""
     try:
-        with anyio.fail_after(LOOK_S):
+        with anyio.fail_after(POLL_S):
             (await transport.connect(node.text, lambda _: IdleReceiver())).close()
     except NotTrusted as error:
         return str(error)

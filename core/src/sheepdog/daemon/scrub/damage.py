@@ -33,7 +33,7 @@ from sheepdog.model.store_health import COPY_ON_WRITE
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0  # between two polls for alarms that threads have raised outside of a request
+POLL_S = 1.0  # between two polls for alarms that threads have raised outside of a request
 AGAIN_S = 600.0  # until volumes that lack objects are read again, unless a recovery or a deletion comes first
 AT_ONCE = 256  # objects that are placed without yielding
 NAMED_MAX = 5  # reasons and volumes in a health report
@@ -61,7 +61,7 @@ class DamageWatch:
         self._to_recover = False
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
-        self._pause_s = LOOK_S
+        self._pause_s = POLL_S
         if self._shards is not None:
             self._shards.damaged = self._shards.replaced = lambda: self._wake.set()
 
@@ -108,7 +108,7 @@ class DamageWatch:
             tasks.start_soon(partial(self.verify, again=False))
             tasks.start_soon(self._release_all, repairing)
             while True:
-                with anyio.move_on_after(LOOK_S):
+                with anyio.move_on_after(POLL_S):
                     await self._wake.wait()
                 self._wake = anyio.Event()
                 await self._guarded(self._repair)
@@ -119,7 +119,7 @@ class DamageWatch:
             await step()
         except StoreDeviceError as error:
             self._shards.disk_failed(error)
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
         except SheepdogError as error:
             logger.info("damage in the store is not dealt with yet: %s", error)
 
@@ -144,14 +144,14 @@ class DamageWatch:
 
     async def _release_all(self, repairing: Callable[[], bool]) -> None:
         while True:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
             await self._guarded(partial(self._release, repairing))
 
     async def _release(self, repairing: Callable[[], bool]) -> None:
         integrity, recovery = self._integrity, self._recovery
         if integrity is None or integrity.alarmed or self._to_recover or not self._state.serving:
             return
-        findings, generation = integrity.findings(), recovery.standing.generation
+        findings, generation = integrity.findings(), recovery.shared.generation
         full = bool(recovery.missing.no_room)  # the kept packs may take the space that the rebuild needs
         if not findings:
             self._lacking = []
@@ -163,7 +163,7 @@ class DamageWatch:
             if self._lacking or repairing() or not (full or recovery.whole()):
                 return
         async with self._changing:
-            if (findings or integrity.untidy) and recovery.standing.generation == generation and not self._to_recover:
+            if (findings or integrity.untidy) and recovery.shared.generation == generation and not self._to_recover:
                 await self._executor.run(partial(integrity.release, findings))
                 for finding in findings:
                     logger.info("%s: the cluster has all objects, and the damaged files are removed", finding.disk)
@@ -171,7 +171,7 @@ class DamageWatch:
     def _is_due(self, repairing: bool) -> bool:
         """Whether to read the block maps."""
         generation, when_s = self._counted
-        if generation != self._recovery.standing.generation or self._clock.monotonic() - when_s > AGAIN_S:
+        if generation != self._recovery.shared.generation or self._clock.monotonic() - when_s > AGAIN_S:
             return True
         if not self._lacking:
             return not repairing and (self._recovery.whole() or bool(self._recovery.missing.no_room))
@@ -204,7 +204,7 @@ class DamageWatch:
                     lacking.append(vid)
                     break
                 found.add(oid)
-        self._pause_s = min(2 * self._pause_s, AGAIN_S) if lacking and lacking == self._lacking else LOOK_S
+        self._pause_s = min(2 * self._pause_s, AGAIN_S) if lacking and lacking == self._lacking else POLL_S
         return lacking
 
     async def _block_map(self, vid: int) -> BlockMap:
@@ -225,7 +225,7 @@ class DamageWatch:
         if not placement.local and oid in listed:
             return True
         live = 0  # it may have been created since the lists were made
-        for node, index in zip(placement.holders, indexes(placement), strict=True):
+        for node, index in zip(placement.replica_nodes, indexes(placement), strict=True):
             answer = await self._recovery.finder.ask(node, ShardKey(oid, index), placement, self._state.epoch, length=0)
             live += answer.is_intact
         return live >= placement.scheme.shards_to_read

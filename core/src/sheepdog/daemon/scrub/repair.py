@@ -28,7 +28,7 @@ from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
-from sheepdog.daemon.objects.verdicts import Look, Outcome, Verdict, best_of, judge_strips
+from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
 from sheepdog.daemon.recovery.asking import require_checked
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
@@ -53,7 +53,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 PART_BYTES = 1 << 20
-_LOOK = Struct("<B20s")
+_INSPECTION = Struct("<B20s")
 
 
 @dataclass(eq=False, repr=False)
@@ -72,8 +72,8 @@ class Repairs:
     _striped: Striped
 
     def __post_init__(self) -> None:
-        if self._recovery.mender is not None:
-            self._recovery.mender.looks = self._looks
+        if self._recovery.resyncer is not None:
+            self._recovery.resyncer.inspections = self._inspect_all
         # Nodes wait for each other in these tasks, so a limit on their number could deadlock.
         self._dispatcher.task(REPAIR, self._serve_repair, unlimited=True)
         self._dispatcher.task(COMPARE, self._serve_compare, unlimited=True)
@@ -102,24 +102,24 @@ class Repairs:
         placement = self._placer.placement(request.oid)
         if request.epoch != self._state.epoch or not placement.here:
             return Response(Result.OLD_NODE_VER)
-        if request.ec_index >= len(placement.holders):
+        if request.ec_index >= len(placement.replica_nodes):
             return Response(Result.INVALID_PARMS)
         return await self._repair(request.oid, placement, request.ec_index)
 
     async def _repair(self, oid: int, placement: Placement, at: int) -> Response:
         if not placement.identical:
             raise InvalidParameters(f"oid={oid:016x} is erasure coded: its shards are rebuilt, not copied")
-        target = placement.holders[at]
+        target = placement.replica_nodes[at]
         async with self._alone(oid, placement):
-            looks = await self._looks(oid, placement)
-            if all(look.verdict is Verdict.MISSING for look in looks.values()):
+            inspections = await self._inspect_all(oid, placement)
+            if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                 return Response(Result.NO_OBJ)
-            best = best_of(looks, by_majority=True)
+            best = best_of(inspections, by_majority=True)
             if best is None:
                 raise RequestError(f"no majority among the replicas of oid={oid:016x}", result=Result.EIO)
-            if looks[target].digest == best and looks[target].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
+            if inspections[target].digest == best and inspections[target].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
                 return Response(variant=bytes([REPAIR_NEEDLESS]))
-            await self._copy_best(oid, placement, looks, best, target)
+            await self._copy_best(oid, placement, inspections, best, target)
         return Response()
 
     # ---- all shards, for the scrub
@@ -147,57 +147,63 @@ class Repairs:
 
     async def _compare(self, oid: int, placement: Placement) -> Outcome:
         if not placement.identical:
-            return await self._compare_strips(oid, placement)
-        looks = await self._looks(oid, placement)
-        if _agree(looks):
-            await self._accept_all(oid, placement, looks, next(iter(looks.values())).digest)
+            return await self._compare_shards(oid, placement)
+        inspections = await self._inspect_all(oid, placement)
+        if _agree(inspections):
+            await self._accept_all(oid, placement, inspections, next(iter(inspections.values())).digest)
             return Outcome()
         async with self._alone(oid, placement):
-            looks = await self._looks(oid, placement)
-            best = best_of(looks)
+            inspections = await self._inspect_all(oid, placement)
+            best = best_of(inspections)
             if best is None:
-                if all(look.verdict is Verdict.MISSING for look in looks.values()):
+                if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                     return Outcome()
-                if oid in self._primary.unsettled.oids:
+                if oid in self._primary.divergent.oids:
                     raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
-                damaged = [look for look in looks.values() if look.verdict is Verdict.CORRUPT]
+                damaged = [inspection for inspection in inspections.values() if inspection.verdict is Verdict.CORRUPT]
                 return Outcome(len(damaged), 0, True)
             damaged_at = [
-                node for node, look in looks.items() if look.digest != best or look.verdict is Verdict.MISSING
+                node
+                for node, inspection in inspections.items()
+                if inspection.digest != best or inspection.verdict is Verdict.MISSING
             ]
             for node in damaged_at:
-                await self._copy_best(oid, placement, looks, best, node)
-            await self._accept_all(oid, placement, looks, best)
-            self._primary.unsettled.settled(oid)
+                await self._copy_best(oid, placement, inspections, best, node)
+            await self._accept_all(oid, placement, inspections, best)
+            self._primary.divergent.resynced(oid)
         return Outcome(len(damaged_at), len(damaged_at), False)
 
-    async def _accept_all(self, oid: int, placement: Placement, looks: Mapping[NodeId, Look], digest: bytes) -> None:
+    async def _accept_all(
+        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection], digest: bytes
+    ) -> None:
         """Has the right replicas compute new checksums, where theirs are missing or wrong."""
-        for node, look in looks.items():
-            if look.verdict in (Verdict.UNKNOWN, Verdict.CORRUPT) and look.digest == digest:
+        for node, inspection in inspections.items():
+            if inspection.verdict in (Verdict.UNKNOWN, Verdict.CORRUPT) and inspection.digest == digest:
                 await self._accept(node, ShardKey(oid, REPLICA), placement, digest)
 
     async def _copy_best(
-        self, oid: int, placement: Placement, looks: Mapping[NodeId, Look], best: bytes, target: NodeId
+        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection], best: bytes, target: NodeId
     ) -> None:
         sources = [
-            node for node, look in looks.items()
-            if look.digest == best and look.verdict in (Verdict.RIGHT, Verdict.UNKNOWN)
+            node for node, inspection in inspections.items()
+            if inspection.digest == best and inspection.verdict in (Verdict.RIGHT, Verdict.UNKNOWN)
         ]  # fmt: skip
-        source = min(sources, key=lambda node: (looks[node].verdict is not Verdict.RIGHT, node != self._state.me.id))
+        source = min(
+            sources, key=lambda node: (inspections[node].verdict is not Verdict.RIGHT, node != self._state.me.id)
+        )
         await self._copy(oid, placement, source, target, best)
         logger.info("oid=%016x was repaired on node=%s from node=%s", oid, target.text, source.text)
 
     # ---- inspection
 
-    async def _looks(self, oid: int, placement: Placement) -> dict[NodeId, Look]:
+    async def _inspect_all(self, oid: int, placement: Placement) -> dict[NodeId, Inspection]:
         """The verdict and the digest of each replica node's shard, in their order.
 
         :raises SheepdogError: a node does not answer.
         """
-        found: dict[NodeId, Look] = {}
+        found: dict[NodeId, Inspection] = {}
         # One node after the other, because no client waits for a comparison.
-        for index, node in enumerate(placement.holders):
+        for index, node in enumerate(placement.replica_nodes):
             key = ShardKey(oid, REPLICA if placement.identical else index)
             if node == self._state.me.id:
                 found[node] = await self.inspect(key)
@@ -205,8 +211,8 @@ class Repairs:
             response = await self._peers.call(node, self._inspect_request(key, placement))
             if response.result:
                 raise RequestError(f"oid={oid:016x} cannot be compared on {node.text}", result=response.result)
-            verdict, digest = _LOOK.unpack_from(response.variant)
-            found[node] = Look(Verdict(verdict), digest)
+            verdict, digest = _INSPECTION.unpack_from(response.variant)
+            found[node] = Inspection(Verdict(verdict), digest)
         return found
 
     def _inspect_request(self, key: ShardKey, placement: Placement, body: bytes = b"") -> Request:
@@ -215,16 +221,16 @@ class Repairs:
             copy_policy=0 if placement.identical else placement.policy, body=body,
         )  # fmt: skip
 
-    async def inspect(self, key: ShardKey) -> Look:
+    async def inspect(self, key: ShardKey) -> Inspection:
         """The verdict and the digest of the local shard."""
         assert self._shards is not None, "asked of a sheep with a store"
         store = self._shards.store
         require_checked(self._shards, key)
         try:
             verdict = await self._verify(self._shards, key)
-            return Look(verdict, await self._executor.run(partial(store.stored_digest, key)))
+            return Inspection(verdict, await self._executor.run(partial(store.stored_digest, key)))
         except ObjectNotFound:
-            return Look(Verdict.MISSING)
+            return Inspection(Verdict.MISSING)
         except StoreDeviceError as error:
             self._shards.disk_failed(error)
             raise
@@ -252,8 +258,8 @@ class Repairs:
         key = ShardKey(request.oid, request.ec_index if request.copy_policy else REPLICA)
         if len(request.body):
             return Response(await self._accept_own(key, bytes(request.body)))
-        look = await self.inspect(key)
-        return Response(variant=_LOOK.pack(look.verdict, look.digest))
+        inspection = await self.inspect(key)
+        return Response(variant=_INSPECTION.pack(inspection.verdict, inspection.digest))
 
     async def _accept(self, node: NodeId, key: ShardKey, placement: Placement, digest: bytes) -> None:
         """Has ``node`` accept its shard as right if it has that digest. One that has changed meanwhile stays as is."""
@@ -272,16 +278,16 @@ class Repairs:
 
     async def _copy(self, oid: int, placement: Placement, source: NodeId, target: NodeId, digest: bytes) -> None:
         key = ShardKey(oid, REPLICA)
-        mender = self._recovery.mender
-        assert mender is not None, "a primary stores objects"
-        found = await mender.read_copy(source, key, placement)
+        resyncer = self._recovery.resyncer
+        assert resyncer is not None, "a primary stores objects"
+        found = await resyncer.read_copy(source, key, placement)
         content = found.content
         if content is None or hashlib.sha1(content, usedforsecurity=False).digest() != digest:
             raise TransportError(f"oid={oid:016x} has changed on node {source.text} since it was compared")
         if target == self._state.me.id:
-            result = await mender.store_own(key, content, placement, reserved=found.reserved)
+            result = await resyncer.store_own(key, content, placement, reserved=found.reserved)
         else:
-            result = await mender.push_copy(target, key, content, placement, reserved=found.reserved, mark=False)
+            result = await resyncer.push_copy(target, key, content, placement, reserved=found.reserved, mark=False)
             if not result:
                 await self._accept(target, key, placement, digest)  # for the blocks that it has kept
         if result:
@@ -289,51 +295,53 @@ class Repairs:
 
     # ---- erasure-coded shards
 
-    async def _compare_strips(self, oid: int, placement: Placement) -> Outcome:
-        recovery, looks = self._recovery, await self._looks(oid, placement)
-        mender = recovery.mender
-        assert mender is not None, "a primary stores objects"
-        verified = all(look.verdict is Verdict.RIGHT for look in looks.values())
-        if verified and not await mender.patcher.disagree(oid, placement):
+    async def _compare_shards(self, oid: int, placement: Placement) -> Outcome:
+        recovery, inspections = self._recovery, await self._inspect_all(oid, placement)
+        resyncer = recovery.resyncer
+        assert resyncer is not None, "a primary stores objects"
+        verified = all(inspection.verdict is Verdict.RIGHT for inspection in inspections.values())
+        if verified and not await resyncer.patcher.disagree(oid, placement):
             return Outcome()
         async with self._alone(oid, placement):
             # Shards from before and after an interrupted write do not fit together.
             result = await self._striped.undo.resolved(oid, placement.scheme.shards_to_read)
             if result:
                 raise RequestError(f"oid={oid:016x} cannot be compared now", result=result)
-            looks = await self._looks(oid, placement)
+            inspections = await self._inspect_all(oid, placement)
             parts: dict[int, Buffer] = {}
             reserved = False
-            for index, node in enumerate(placement.holders):
-                if looks[node].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
+            for index, node in enumerate(placement.replica_nodes):
+                if inspections[node].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
                     answer = await recovery.finder.ask(node, ShardKey(oid, index), placement, self._state.epoch)
                     if answer.content is not None:
                         parts[index], reserved = answer.content, reserved or answer.reserved
-            if not parts and all(look.verdict is Verdict.MISSING for look in looks.values()):
+            if not parts and all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                 return Outcome()
             right = {
-                index for index, node in enumerate(placement.holders)
-                if looks[node].verdict is Verdict.RIGHT and index in parts
+                index for index, node in enumerate(placement.replica_nodes)
+                if inspections[node].verdict is Verdict.RIGHT and index in parts
             }  # fmt: skip
             wrong = await self._executor.run(
-                lambda: judge_strips(placement.scheme, parts, right, len(placement.holders))
+                lambda: judge_shards(placement.scheme, parts, right, len(placement.replica_nodes))
             )
             if wrong is None:
-                if oid in self._primary.unsettled.oids:
+                if oid in self._primary.divergent.oids:
                     raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
-                if len(parts) < placement.scheme.shards_to_read and await mender.is_leftover(oid):
+                if len(parts) < placement.scheme.shards_to_read and await resyncer.is_leftover(oid):
                     return Outcome()
-                corrupt = sum(look.verdict is Verdict.CORRUPT for look in looks.values())
+                corrupt = sum(inspection.verdict is Verdict.CORRUPT for inspection in inspections.values())
                 return Outcome(corrupt, 0, True)
-            for index, strip in wrong.items():
-                result = await mender.push_strip(oid, index, strip, placement, reserved=reserved)
+            for index, shard in wrong.items():
+                result = await resyncer.push_shard(oid, index, shard, placement, reserved=reserved)
                 if result:
                     raise RequestError(f"shard {index} of oid={oid:016x} cannot be repaired", result=result)
-                logger.info("oid=%016x: shard %d was repaired on node=%s", oid, index, placement.holders[index].text)
-            for index, node in enumerate(placement.holders):
-                if looks[node].verdict is Verdict.UNKNOWN and index not in wrong:
-                    await self._accept(node, ShardKey(oid, index), placement, looks[node].digest)
-            self._primary.unsettled.settled(oid)
+                logger.info(
+                    "oid=%016x: shard %d was repaired on node=%s", oid, index, placement.replica_nodes[index].text
+                )
+            for index, node in enumerate(placement.replica_nodes):
+                if inspections[node].verdict is Verdict.UNKNOWN and index not in wrong:
+                    await self._accept(node, ShardKey(oid, index), placement, inspections[node].digest)
+            self._primary.divergent.resynced(oid)
         return Outcome(len(wrong), len(wrong), False)
 
     # ---- the write queue
@@ -369,8 +377,8 @@ class Repairs:
                     finish(0)
 
 
-def _agree(looks: Mapping[NodeId, Look]) -> bool:
+def _agree(inspections: Mapping[NodeId, Inspection]) -> bool:
     """Whether all replicas exist and are equal, and none is known to be wrong."""
-    return len({look.digest for look in looks.values()}) == 1 and all(
-        look.verdict in (Verdict.RIGHT, Verdict.UNKNOWN) for look in looks.values()
+    return len({inspection.digest for inspection in inspections.values()}) == 1 and all(
+        inspection.verdict in (Verdict.RIGHT, Verdict.UNKNOWN) for inspection in inspections.values()
     )

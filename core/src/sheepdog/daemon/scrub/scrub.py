@@ -142,7 +142,7 @@ class Scrubber:
             self._queued.set()
 
     def _is_epoch_clean(self) -> bool:
-        return self._recovery.standing.progress.gathered == self._state.epoch
+        return self._recovery.shared.progress.clean_epoch == self._state.epoch
 
     def _suspects(self, keys: Collection[ShardKey]) -> set[ShardKey]:
         """See ``Shards.suspects``. A full list of unrepairable shards does not name all of them."""
@@ -314,7 +314,7 @@ class Scrubber:
             if self._shards.store is not store:
                 break
             if await self._from_store(partial(store.known, key)) is False:
-                await self._look_at(key, ScrubState())
+                await self._check_shard(key, ScrubState())
         self._unknown = 0
         if unknown:
             logger.info("scrub: compared the objects that had no checksums")
@@ -407,7 +407,7 @@ class Scrubber:
                 await anyio.sleep(1.0)
             if self._stop_asked or shards.store is not store or self._state.ctime != state.ctime:
                 return False
-            await self._look_at(key, state)
+            await self._check_shard(key, state)
             state.objects += 1
             state.cursor = [key.oid, key.index]
             unmatched.append(key)
@@ -423,20 +423,20 @@ class Scrubber:
 
     async def _match(self, keys: list[ShardKey]) -> None:
         """Compares these replicas and shards with those on the other nodes. An outdated one matches its checksums."""
-        batches, mender = self._recovery.batches, self._recovery.mender
+        batches, resyncer = self._recovery.batches, self._recovery.resyncer
         for key in await batches.differing(keys) if batches is not None else ():
             placement = self._placer.placement(key.oid)
-            await self._pace(placement.object_bytes * len(placement.holders))
+            await self._pace(placement.object_bytes * len(placement.replica_nodes))
             await self._compare(key, "its replicas differ, and each matches its own checksums")
         for key in (key for key in keys if key.index == 0 and self._state.thin):
             placement = self._placer.placement(key.oid)
-            if self._stop_asked or mender is None or not placement.here or placement.identical:
+            if self._stop_asked or resyncer is None or not placement.here or placement.identical:
                 continue
-            await self._pace(placement.shard_bytes * len(placement.holders))
-            if await mender.patcher.disagree(key.oid, placement):
+            await self._pace(placement.shard_bytes * len(placement.replica_nodes))
+            if await resyncer.patcher.disagree(key.oid, placement):
                 await self._compare(key, "its shards do not fit together, and each matches its own checksums")
 
-    async def _look_at(self, key: ShardKey, state: ScrubState) -> None:
+    async def _check_shard(self, key: ShardKey, state: ScrubState) -> None:
         assert self._shards is not None
         store = self._shards.store
         placement = self._placer.placement(key.oid)
@@ -471,7 +471,7 @@ class Scrubber:
             self._unlist(key)
             return
         state.bytes += unknown
-        await self._pace(size * len(placement.holders))  # each replica node reads it
+        await self._pace(size * len(placement.replica_nodes))  # each replica node reads it
         await self._compare(key, "part of it has no checksum, and it differs from the other replicas")
 
     async def _pace(self, count: int) -> None:

@@ -555,7 +555,7 @@ class Simulation:
             one.state.status is ClusterStatus.OK
             and sorted(node.id for node in one.state.ring.nodes) == members
             and not one.recovery.status().in_recovery
-            and not one.unsettled.oids
+            and not one.divergent.oids
             for one in sheep
         )
 
@@ -578,8 +578,8 @@ class Simulation:
                 ("requests that wait", len(sheep.gateway.parked)),
                 ("requests of clients", sheep.stats.gateway.active),
                 ("requests of sheep", sheep.stats.peer.active),
-                ("incomplete changes", sheep.unsettled.in_flight),
-                ("objects to settle", len(sheep.unsettled.oids)),
+                ("incomplete changes", sheep.divergent.in_flight),
+                ("objects to resync", len(sheep.divergent.oids)),
                 ("applied changes", sum(len(connection.applied) for connection in sheep.server.connections)),
             ):
                 if value:
@@ -608,7 +608,7 @@ class Simulation:
             lines.append(
                 f"{node.number}: {state.status.name} epoch {state.epoch} of {len(state.ring.nodes)}"
                 f"{f' recovering {recovery.finished}/{recovery.total}' if recovery.in_recovery else ''}"
-                f"{f' unsettled {len(node.sheep.unsettled.oids)}' if node.sheep.unsettled.oids else ''}"
+                f"{f' divergent {len(node.sheep.divergent.oids)}' if node.sheep.divergent.oids else ''}"
             )
         return "; ".join(lines)
 

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple, TypeVar, cast
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.stopped_disks import ShardVersion
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.placement import Holders, Placement
+from sheepdog.daemon.objects.placement import Placement, ReplicaNodes
 from sheepdog.daemon.recovery.asking import Answer
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.offline.ages import Ages, Source
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.ids import vid_of
@@ -27,7 +27,7 @@ from sheepdog.model.vdi_state import VdiState
 
 T = TypeVar("T")
 
-_NO_HOLDERS = Holders((), (), -1, (), (), frozenset())
+_NO_NODES = ReplicaNodes((), (), -1, (), (), frozenset())
 
 
 class Held(NamedTuple):
@@ -60,9 +60,9 @@ class Chooser:
         self._state = state = SheepState(Node(NodeId.of("0.0.0.0", 0), 0, 0))
         state.epoch, state.ring = ages.epoch + 1, Ring(Node(one, 1, zone) for zone, one in enumerate(ids))
         unused = cast(Any, None)  # the network, the threads and their pace: ``_ask`` answers every question
-        standing = Standing(state, Notes(), wildcard=False)
-        self._finder = Finder(state, unused, unused, None, standing, unused, None, self._ring)
-        self._clean = max(one.progress.gathered for one in ages.sources)
+        shared = RecoveryState(state, Notes(), wildcard=False)
+        self._finder = Finder(state, unused, unused, None, shared, unused, None, self._ring)
+        self._clean = max(one.progress.clean_epoch for one in ages.sources)
 
     def unplaced(self, key: ShardKey) -> list[Held]:
         """The versions of a shard, the newest first, for a caller that does not know yet where it belongs."""
@@ -74,7 +74,7 @@ class Chooser:
         if owner is not None:
             if self._state.vdis.get(owner.vid) is None:
                 self._state.vdis.put(owner)
-            placement = Placement(oid, self._state.vdis.placing, self._state.ring, _NO_HOLDERS, scheme, 0, 0)
+            placement = Placement(oid, self._state.vdis.placing, self._state.ring, _NO_NODES, scheme, 0, 0)
         indexes = (REPLICA,) if scheme.identical else range(scheme.shards)
         versions = self._versions([ShardKey(oid, index) for index in indexes], placement)
         if owner is not None and not scheme.identical:
@@ -140,9 +140,9 @@ class Chooser:
 
 def _belongs(source: Source, key: ShardKey, placement: Placement, ring: Ring, lowered: dict[int, int]) -> bool:
     if not placement.identical:
-        return placement.holders_in(ring)[key.index : key.index + 1] == (source.id,)
+        return placement.replica_nodes_in(ring)[key.index : key.index + 1] == (source.id,)
     copies = min(placement.copies, lowered.get(vid_of(key.oid), placement.copies))
-    return source.id in placement.holders_in(ring, copies)
+    return source.id in placement.replica_nodes_in(ring, copies)
 
 
 def _finish(search: Coroutine[Any, Any, T]) -> T:  # Any: it never yields

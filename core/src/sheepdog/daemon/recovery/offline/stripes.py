@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 
 from sheepdog.daemon.identity import SHUT_DOWN
 from sheepdog.daemon.objects import striped_undo
-from sheepdog.daemon.objects.striped_undo import Resolve, StripState
+from sheepdog.daemon.objects.striped_undo import Resolve, UndoState
 from sheepdog.daemon.recovery.offline.ages import Ages, Source
 from sheepdog.daemon.recovery.offline.choice import Choice, Held
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -41,7 +41,7 @@ class _Directories:
         self._sources = sources
         self.decided: dict[Source, tuple[int, bool]] = {}
 
-    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, StripState | None], None]) -> None:
+    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         done(0, striped_undo.state_in(self._sources[node].node.strips, oid, number))
 
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:

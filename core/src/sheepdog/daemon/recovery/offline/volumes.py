@@ -69,7 +69,7 @@ def present_one(candidates: Sequence[Volume]) -> Volume:
     return best._replace(certain=best.certain and not disputed)
 
 
-class Gathered:
+class OfflineVolumes:
     """Reads volumes from the shards of several stopped nodes of one cluster."""
 
     def __init__(self, nodes: Sequence[StoppedNode], factories: Mapping[str, RedundancyFactory]) -> None:

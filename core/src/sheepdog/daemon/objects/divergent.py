@@ -44,7 +44,7 @@ class _EveryObject(dict[int, None]):
         return True
 
 
-class Unsettled:
+class DivergentObjects:
     """The objects that this sheep has marked as possibly divergent, and its changes in flight."""
 
     __slots__ = (
@@ -69,7 +69,7 @@ class Unsettled:
         self.remarked: set[int] = set()
         """Objects that were marked for another node's change since this one last asked for their resync."""
         self.spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
-        """Has the object's other nodes mark it, and calls back when they have answered. The settler sets this."""
+        """Has the object's other nodes mark it, and calls back after their answers. ``ResyncScheduler`` sets it."""
         self.failures: dict[int, int] = {}
         """How often the resync of each marked object has failed with the current members."""
 
@@ -134,7 +134,7 @@ class Unsettled:
         """Whether the object itself awaits a resync. A cautious sheep's ``oids`` contains every object."""
         return dict.__contains__(self.oids, oid)
 
-    def settled(self, oid: int) -> None:
+    def resynced(self, oid: int) -> None:
         """Unmarks ``oid``, because all its nodes have the same content."""
         self.oids.pop(oid, None)
         self.hopeless.discard(oid)

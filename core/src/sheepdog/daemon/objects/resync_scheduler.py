@@ -1,13 +1,13 @@
-"""Asks the primaries of possibly divergent objects to resync them, until none is left (see ``unsettled``)."""
+"""Asks the primaries of possibly divergent objects to resync them, until none is left (see ``divergent``)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import islice
 
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
@@ -27,13 +27,13 @@ FEW_NOTES = 1024
 PROBE_S = 1.0  # between two tries of objects whose resync has failed for a lasting cause
 
 
-class Settler:
+class ResyncScheduler:
     """Requests the resyncs of the objects that this sheep has marked."""
 
     def __init__(
         self,
         state: SheepState,
-        unsettled: Unsettled,
+        divergent: DivergentObjects,
         primary: Primary,
         placer: Placer,
         peers: PeerPool,
@@ -42,7 +42,7 @@ class Settler:
     ) -> None:
         """:param logs: returns each connection's log of changes that were applied and may not be complete."""
         self._state = state
-        self._unsettled = unsettled
+        self._divergent = divergent
         self._primary = primary
         self._placer = placer
         self._peers = peers
@@ -55,7 +55,7 @@ class Settler:
         self._was_away = False
         self._probed = 0.0
         state.observe(self._changed)
-        unsettled.spread = self._spread
+        divergent.spread = self._spread
 
     def _spread(self, oid: int, done: Callable[[], None]) -> None:
         """Has the other replica nodes mark the object, so that they read it from its primary."""
@@ -76,20 +76,20 @@ class Settler:
         ring, self._ring = self._ring, self._state.ring
         if ring is self._ring:
             return
-        self._unsettled.hopeless.clear()
-        self._unsettled.failures.clear()
+        self._divergent.hopeless.clear()
+        self._divergent.failures.clear()
         present = {node.id for node in self._ring.nodes}
         if self._was_away or any(node.id not in present for node in ring.nodes):
             self._was_away = self._state.status is not ClusterStatus.OK
             # The logs do not say which node they belong to. The remaining members have few changes in flight.
             for log in self._logs():
-                self._unsettled.abandon(log)
+                self._divergent.abandon(log)
                 log.clear()
 
     @property
     def busy(self) -> bool:
         """Whether there are objects that the current members can resync."""
-        return len(self._unsettled.oids) > len(self._unsettled.hopeless)
+        return len(self._divergent.oids) > len(self._divergent.hopeless)
 
     def tick(self, now: float) -> None:
         """Requests the resync of some objects that are due."""
@@ -98,29 +98,29 @@ class Settler:
             # which can be any time after the start.
             return
         self._passes += 1
-        short = self._unsettled.noted > FEW_NOTES or self._unsettled.hopeless  # a turn releases the hopeless ones
+        short = self._divergent.noted > FEW_NOTES or self._divergent.hopeless  # a turn releases the hopeless ones
         if now - self._turned >= (PERIOD_S if short else LONG_PERIOD_S):
             self._turned = now
-            self._unsettled.turn(self._logs())
-        if self._unsettled.oids:
+            self._divergent.turn(self._logs())
+        if self._divergent.oids:
             with self._batcher:
-                for oid in list(self._unsettled.oids):
+                for oid in list(self._divergent.oids):
                     if len(self._asked) >= PARALLEL:
                         break
-                    if oid not in self._asked and oid not in self._unsettled.hopeless and self._due(oid):
+                    if oid not in self._asked and oid not in self._divergent.hopeless and self._due(oid):
                         self._ask(oid)
                 self._probe(now)
 
     def _probe(self, now: float) -> None:
         """Retries the oldest object whose resync failed for a lasting cause, because the cause may be gone."""
-        hopeless = self._unsettled.hopeless
+        hopeless = self._divergent.hopeless
         if hopeless and now - self._probed >= PROBE_S and self._asked.isdisjoint(hopeless):
             self._probed = now
-            for oid in islice((oid for oid in self._unsettled.oids if oid in hopeless), 1):
+            for oid in islice((oid for oid in self._divergent.oids if oid in hopeless), 1):
                 self._ask(oid)
 
     def _due(self, oid: int) -> bool:
-        pauses = 1 << min(self._unsettled.failures.get(oid, 0), DOUBLED_MAX)
+        pauses = 1 << min(self._divergent.failures.get(oid, 0), DOUBLED_MAX)
         return (self._passes + oid) % pauses == 0  # not all of them in the same pass
 
     def _ask(self, oid: int) -> None:
@@ -128,24 +128,24 @@ class Settler:
         if placement.primary is None:
             return
         self._asked.add(oid)
-        ring, unsettled = self._state.ring, self._unsettled
-        unsettled.remarked.discard(oid)
+        ring, divergent = self._state.ring, self._divergent
+        divergent.remarked.discard(oid)
 
         def done(result: int) -> None:
             self._asked.discard(oid)
             if not result or result == Result.NO_OBJ:  # shards that were removed meanwhile
-                if oid in unsettled.hopeless and not result:
-                    unsettled.hopeless.clear()
-                    unsettled.failures.clear()
-                if placement.here or oid not in unsettled.remarked:
-                    unsettled.settled(oid)
-            elif unsettled.postpone(oid) and result not in RETRYABLE and ring is self._state.ring:
-                unsettled.hopeless.add(oid)
+                if oid in divergent.hopeless and not result:
+                    divergent.hopeless.clear()
+                    divergent.failures.clear()
+                if placement.here or oid not in divergent.remarked:
+                    divergent.resynced(oid)
+            elif divergent.postpone(oid) and result not in RETRYABLE and ring is self._state.ring:
+                divergent.hopeless.add(oid)
                 if placement.here:  # a node may have restarted, or may never have heard of the failed change
                     self._spread(oid, lambda: None)
 
         if placement.here:
-            self._primary.settle(oid, done)
+            self._primary.resync_here(oid, done)
             return
 
         def answered(response: Response) -> None:

@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from sheepdog.daemon.objects.settler import FEW_NOTES, LONG_PERIOD_S, PERIOD_S, Settler
-from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.divergent import DivergentObjects
+from sheepdog.daemon.objects.resync_scheduler import FEW_NOTES, LONG_PERIOD_S, PERIOD_S, ResyncScheduler
 from sheepdog.daemon.runtime.pulse import BEAT_S
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.results import Result
@@ -22,7 +22,7 @@ def test_what_fails_is_tried_less_and_less_often():
     tries, observers = [], []
     results = [Result.NETWORK_ERROR]
     state = SimpleNamespace(ring=SimpleNamespace(nodes=()), status=ClusterStatus.OK, observe=observers.append)
-    unsettled = Unsettled()
+    divergent = DivergentObjects()
 
     def settle(oid, done):
         tries.append(trio.current_time())
@@ -32,16 +32,18 @@ def test_what_fails_is_tried_less_and_less_often():
     placer = SimpleNamespace(placement=lambda oid: placement)
 
     async def main():
-        settler = Settler(state, unsettled, SimpleNamespace(settle=settle), placer, None, nullcontext())
+        resync_scheduler = ResyncScheduler(
+            state, divergent, SimpleNamespace(resync_here=settle), placer, None, nullcontext()
+        )
 
         async def beat():
             while True:
                 await anyio.sleep(BEAT_S)
-                settler.tick(trio.current_time())
+                resync_scheduler.tick(trio.current_time())
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(beat)
-            unsettled.oids[OID] = None
+            divergent.oids[OID] = None
             await anyio.sleep(60)
             assert 60 < len(tries) < 90
             assert tries[-1] > 58
@@ -51,16 +53,16 @@ def test_what_fails_is_tried_less_and_less_often():
                     state.ring = SimpleNamespace(nodes=())
                     observers[0]()
                 else:
-                    unsettled.settled(OID)
-                    unsettled.oids[OID] = None
+                    divergent.resynced(OID)
+                    divergent.oids[OID] = None
                 before = trio.current_time()
                 await anyio.sleep(0.06)
                 assert tries[-1] > before, again
 
             results[0] = 0
             await anyio.sleep(1)
-            assert not unsettled.oids
-            assert not unsettled.failures
+            assert not divergent.oids
+            assert not divergent.failures
             tasks.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -70,15 +72,15 @@ def test_what_fails_is_tried_less_and_less_often():
 def test_few_notes_last_longer(objects, kept):
     """Writes to few objects need no new notes for a long period; many notes, which are many resyncs, go early."""
     marks = []
-    unsettled = Unsettled(SimpleNamespace(mark=marks.append, turn=lambda _: None))
+    divergent = DivergentObjects(SimpleNamespace(mark=marks.append, turn=lambda _: None))
     state = SimpleNamespace(status=ClusterStatus.OK, ring=None, observe=lambda _: None)
-    settler = Settler(state, unsettled, None, None, None, nullcontext())
+    resync_scheduler = ResyncScheduler(state, divergent, None, None, None, nullcontext())
 
     def notes_for_writes_at(now):
-        settler.tick(now)
+        resync_scheduler.tick(now)
         marks.clear()
         for oid in range(objects):
-            unsettled.end(unsettled.begin(oid), True)
+            divergent.end(divergent.begin(oid), True)
         return len(marks)
 
     notes = [notes_for_writes_at(now) for now in (100, 100 + PERIOD_S, 100 + PERIOD_S + LONG_PERIOD_S)]
@@ -89,18 +91,20 @@ def test_few_notes_last_longer(objects, kept):
 def test_mark_of_a_broken_connection_outlasts_an_older_resync():
     """The primary resyncs an object, sends a change of it, and dies. Its answer is read after the connection broke."""
     answers = []
-    unsettled = Unsettled()
+    divergent = DivergentObjects()
     state = SimpleNamespace(status=ClusterStatus.OK, ring=None, epoch=1, observe=lambda _: None)
     placer = SimpleNamespace(placement=lambda oid: SimpleNamespace(primary="there", here=False))
     link = SimpleNamespace(request=lambda message, epoch, answered: answers.append(answered))
-    settler = Settler(state, unsettled, None, placer, SimpleNamespace(link=lambda node: link), nullcontext())
-    unsettled.abandon([(1, OID)])
-    settler.tick(0)
+    resync_scheduler = ResyncScheduler(
+        state, divergent, None, placer, SimpleNamespace(link=lambda node: link), nullcontext()
+    )
+    divergent.abandon([(1, OID)])
+    resync_scheduler.tick(0)
 
-    unsettled.abandon([(2, OID)])
+    divergent.abandon([(2, OID)])
     answers.pop()(SimpleNamespace(result=0))
-    assert OID in unsettled.oids
+    assert OID in divergent.oids
 
-    settler.tick(1)
+    resync_scheduler.tick(1)
     answers.pop()(SimpleNamespace(result=0))
-    assert not unsettled.oids
+    assert not divergent.oids

@@ -23,18 +23,18 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.missing import part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.verdicts import Look, Verdict, best_of
+from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of
 from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.recovery.asking import Answer, require_checked
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
-from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.patching import Patcher, shard_from
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE
-from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -52,21 +52,21 @@ logger = logging.getLogger(__name__)
 
 K = TypeVar("K")
 Done: TypeAlias = Callable[[int], None]
-Looks: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Look]]]
+InspectAll: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Inspection]]]
 
 PUSH_BYTES_MAX = 16 << 20  # releases up to 1.2 push larger objects in pieces
 TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
-class Mender:
+class Resyncer:
     """Resyncs and rebuilds the objects of which this node is the primary."""
 
     def __init__(
         self,
         missing: Missing,
-        standing: Standing,
-        keep: Keeper,
-        wanted: Wanted,
+        shared: RecoveryState,
+        shard_writer: ShardWriter,
+        references: ReferenceChecker,
         finder: Finder,
         state: SheepState,
         placer: Placer,
@@ -78,9 +78,9 @@ class Mender:
         patcher: Patcher,
     ) -> None:
         self._missing = missing
-        self._standing = standing
-        self._keep = keep
-        self._wanted = wanted
+        self._shared = shared
+        self._writer = shard_writer
+        self._references = references
         self._finder = finder
         self._state = state
         self._placer = placer
@@ -92,16 +92,16 @@ class Mender:
         self.patcher = patcher
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
-        self.looks: Looks | None = None  # verifies the replicas against their checksums
+        self.inspections: InspectAll | None = None  # verifies the replicas against their checksums
 
-    def settle(self, oid: int, done: Done) -> None:
+    def resync(self, oid: int, done: Done) -> None:
         """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
         self._spawn(self._run, oid, done)
 
     async def _run(self, oid: int, done: Done) -> None:
         result: int = Result.NETWORK_ERROR
         try:
-            result = await self._settle(oid)
+            result = await self._resync(oid)
         except StoreDeviceError as error:
             self._shards.disk_failed(error)
         except SheepdogError as error:
@@ -112,27 +112,27 @@ class Mender:
             with self._batcher:
                 done(result)
 
-    async def _settle(self, oid: int) -> int:
+    async def _resync(self, oid: int) -> int:
         state = self._state
         epoch = state.epoch
         placement = self._placer.placement(oid)
         if placement.primary != state.me.id:
             return Result.OLD_NODE_VER
-        if self._standing.removed_here(oid):
-            self._standing.unsettled.settled(oid)
+        if self._shared.removed_here(oid):
+            self._shared.divergent.resynced(oid)
             return 0
-        settle = self._settle_copies if placement.scheme.identical else self._settle_strips
-        result = await settle(oid, placement)
+        resync = self._resync_replicas if placement.scheme.identical else self._resync_shards
+        result = await resync(oid, placement)
         if not result and state.epoch != epoch:
             return Result.OLD_NODE_VER
         if not result:
-            self._standing.unsettled.settled(oid)
-            self._standing.mended(oid)
+            self._shared.divergent.resynced(oid)
+            self._shared.resynced(oid)
         return result
 
     # ---- replicas
 
-    async def _settle_copies(self, oid: int, placement: Placement) -> int:
+    async def _resync_replicas(self, oid: int, placement: Placement) -> int:
         key = ShardKey(oid, REPLICA)
         store = self._shards.store
         require_checked(self._shards, key)
@@ -140,7 +140,7 @@ class Mender:
             result = await self._missing.fetched(oid, REPLICA)
             if result == Result.NO_OBJ:
                 # No node has the object: it was removed, or its creation never completed.
-                self._standing.unsettled.settled(oid)
+                self._shared.divergent.resynced(oid)
                 return 0
             if result:
                 return result
@@ -191,14 +191,14 @@ class Mender:
         an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
         refused a write for lack of space, because clients have been reading ours since.
         """
-        if self.looks is None or oid in self._standing.unsettled.refused:
+        if self.inspections is None or oid in self._shared.divergent.refused:
             return ()
-        looks = await self.looks(oid, placement)
-        right = tuple(node for node, look in looks.items() if look.verdict is Verdict.RIGHT)
+        inspections = await self.inspections(oid, placement)
+        right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
         if not right and not is_sparse(oid) and placement.object_bytes <= PUSH_BYTES_MAX:
-            best = best_of(looks)
-            right = tuple(node for node, look in looks.items() if look.digest == best)
-        if self._state.me.id in right or len({looks[node].digest for node in right}) != 1:
+            best = best_of(inspections)
+            right = tuple(node for node, inspection in inspections.items() if inspection.digest == best)
+        if self._state.me.id in right or len({inspections[node].digest for node in right}) != 1:
             return ()
         return right
 
@@ -223,7 +223,7 @@ class Mender:
             return Result.OLD_NODE_VER
         size = placement.object_bytes if placement.identical else placement.shard_bytes
         sparse = self._state.sparse(key.oid, reserve=reserved)
-        return await self._keep.store(key, content, size, sparse=sparse, replace=True)
+        return await self._writer.store(key, content, size, sparse=sparse, replace=True)
 
     async def push_copy(
         self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
@@ -234,7 +234,7 @@ class Mender:
             be wrong if ``content`` is not the local replica.
         """
         if mark:  # until the resync has finished, in memory and on disk
-            self._standing.unsettled.oids[key.oid] = None
+            self._shared.divergent.oids[key.oid] = None
         view = memoryview(content)
         theirs = await self._hashes(node, key, len(view), placement)
         pieces = await self._differing(view, theirs)
@@ -286,7 +286,7 @@ class Mender:
             return Result.OLD_NODE_VER
         change = ShardChange(
             opcode, key.oid, offset, data, placement.copies, placement.policy, max(key.index, 0),
-            low_water=self._standing.unsettled.low_water, reserves=reserved and opcode == Op.CREATE_AND_WRITE_PEER,
+            low_water=self._shared.divergent.low_water, reserves=reserved and opcode == Op.CREATE_AND_WRITE_PEER,
             base=base,
         )  # fmt: skip
         return (await self._finder.request(node, change)).result
@@ -304,10 +304,10 @@ class Mender:
             placement = self._placer.placement(oid)
             scheme = placement.scheme
             found = await self._finder.find(
-                oid, placement, scheme.shards_to_read, self._standing.progress.gathered, skip_own=False
+                oid, placement, scheme.shards_to_read, self._shared.progress.clean_epoch, skip_own=False
             )
             plan = scheme.plan_read(offset, length, sorted(found.parts))
-            if plan is None or not await self._wanted.again(oid, found.version):
+            if plan is None or not await self._references.again(oid, found.version):
                 result = Result.EIO if found.doubtful else Result.NO_OBJ
             else:
                 parts = {one: part_of(found.parts[one.index], one.offset_bytes, one.length_bytes) for one in plan}
@@ -320,83 +320,87 @@ class Mender:
 
     async def is_leftover(self, oid: int) -> bool:
         """Whether no volume refers to the object. A creation that fails on a full disk leaves too few of its shards."""
-        return self._state.thin and not await self._wanted.referenced(oid)
+        return self._state.thin and not await self._references.referenced(oid)
 
-    async def _settle_strips(self, oid: int, placement: Placement) -> int:
-        marked = oid in self._standing.unsettled.oids
-        there = await self._ask_holders(oid, placement, length=1)
-        if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.holders):
+    async def _resync_shards(self, oid: int, placement: Placement) -> int:
+        marked = oid in self._shared.divergent.oids
+        there = await self._ask_replica_nodes(oid, placement, length=1)
+        if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.replica_nodes):
             return 0
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER  # another primary may have a write in flight, which we must not resolve
         # Shards from before and after an interrupted write do not fit together.
-        result = await self._wanted.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
+        result = await self._references.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
         if result:
             return result
         async with self._pace.alone(placement.placed_as, oid):
-            return await self._mend_strips(oid, placement, there, marked=marked)
+            return await self._restore_shards(oid, placement, there, marked=marked)
 
-    async def _mend_strips(self, oid: int, placement: Placement, there: dict[int, Answer], *, marked: bool) -> int:
+    async def _restore_shards(self, oid: int, placement: Placement, there: dict[int, Answer], *, marked: bool) -> int:
         patches = await self.patcher.plan(oid, placement, there)
         if patches is not None:
             pushes = {at: partial(self.push_patch, oid, at, *patch, placement) for at, patch in patches.items()}
             result = _first_error(await each(pushes))
             if result not in (Result.NO_OBJ, Result.EIO):  # otherwise a base has gone or changed, or is corrupt
                 return result
-        return await self._rebuild_strips(oid, placement, marked=marked)
+        return await self._rebuild_shards(oid, placement, marked=marked)
 
-    async def _rebuild_strips(self, oid: int, placement: Placement, *, marked: bool) -> int:
+    async def _rebuild_shards(self, oid: int, placement: Placement, *, marked: bool) -> int:
         scheme = placement.scheme
         need = scheme.shards_to_read
-        answers = await self._ask_holders(oid, placement)
+        answers = await self._ask_replica_nodes(oid, placement)
         parts = {index: answer.content for index, answer in answers.items() if answer.content is not None}
         live, reserved = set(parts), any(answer.reserved for answer in answers.values())
         if len(parts) < need:
             found = await self._finder.find(
-                oid, placement, need, self._standing.progress.gathered, skip_own=placement.index not in live
+                oid, placement, need, self._shared.progress.clean_epoch, skip_own=placement.index not in live
             )
             if len(found.parts) < need:
-                found = await search_elsewhere(oid, placement, need, found, self._finder, self._standing, self._wanted)
+                found = await search_elsewhere(
+                    oid, placement, need, found, self._finder, self._shared, self._references
+                )
             if len(found.parts) < need:
-                stored = await self._ask_holders(oid, placement, length=0) if found.corrupt else {}
-                if sum(one.content is not None for one in stored.values()) == len(placement.holders) >= need:
+                stored = await self._ask_replica_nodes(oid, placement, length=0) if found.corrupt else {}
+                if sum(one.content is not None for one in stored.values()) == len(placement.replica_nodes) >= need:
                     return 0  # none is missing, and the corrupt blocks must not keep writes from replacing them
                 if not found.doubtful or await self.is_leftover(oid):
                     # Removed, or its creation never completed.
-                    self._standing.unsettled.settled(oid)
+                    self._shared.divergent.resynced(oid)
                     return Result.NO_OBJ
                 logger.warning(
                     "oid=%016x cannot be rebuilt: shards available: %d, needed: %d", oid, len(found.parts), need
                 )
                 return Result.EIO
-            if not await self._wanted.again(oid, found.version):
+            if not await self._references.again(oid, found.version):
                 return Result.NO_OBJ
             parts, reserved = found.parts, reserved or found.reserved
 
         def compute() -> dict[int, Buffer]:
             """The shards that are missing or wrong."""
-            wanted: dict[int, Buffer] = {}
-            for index in range(len(placement.holders)):
+            rebuilt: dict[int, Buffer] = {}
+            for index in range(len(placement.replica_nodes)):
                 if index in live and not marked:
                     continue
-                strip = shard_from(scheme, parts, index)
-                if index not in live or bytes(strip) != bytes(parts[index]):
-                    wanted[index] = strip
-            return wanted
+                shard = shard_from(scheme, parts, index)
+                if index not in live or bytes(shard) != bytes(parts[index]):
+                    rebuilt[index] = shard
+            return rebuilt
 
-        wanted = await self._executor.run(compute)
-        push = partial(self.push_strip, oid, placement=placement, reserved=reserved)
-        return _first_error(await each({index: partial(push, index, strip) for index, strip in wanted.items()}))
+        rebuilt = await self._executor.run(compute)
+        push = partial(self.push_shard, oid, placement=placement, reserved=reserved)
+        return _first_error(await each({index: partial(push, index, shard) for index, shard in rebuilt.items()}))
 
-    async def _ask_holders(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Answer]:
+    async def _ask_replica_nodes(
+        self, oid: int, placement: Placement, *, length: int | None = None
+    ) -> dict[int, Answer]:
         """Asks the current replica nodes for their live shards, and returns the answers by shard index.
 
         :raises TransportError: a node does not answer.
         """
         present, ask = {node.id for node in self._state.ring.storage}, partial(self._finder.ask, length=length)
-        holders = ((index, node) for index, node in enumerate(placement.holders) if node in present)
+        replica_nodes = ((index, node) for index, node in enumerate(placement.replica_nodes) if node in present)
         answers = await each(
-            {at: partial(ask, node, ShardKey(oid, at), placement, self._state.epoch) for at, node in holders}
+            {at: partial(ask, node, ShardKey(oid, at), placement, self._state.epoch) for at, node in replica_nodes}
         )
         for answer in answers.values():
             if answer.version != LIVE:  # an accepted disk has become stale in the epoch that still continues
@@ -405,21 +409,21 @@ class Mender:
 
     async def push_patch(self, oid: int, index: int, base: int, patch: bytes, placement: Placement) -> int:
         """Has the node of that shard create it from that base and the patch."""
-        key, node = ShardKey(oid, index), placement.holders[index]
+        key, node = ShardKey(oid, index), placement.replica_nodes[index]
         if node != self._state.me.id:
             return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, patch, placement, base=base)
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
-        return await result_of(self._batcher, partial(self._keep.patch, key, base, patch, size=placement.shard_bytes))
+        return await result_of(self._batcher, partial(self._writer.patch, key, base, patch, size=placement.shard_bytes))
 
-    async def push_strip(self, oid: int, index: int, strip: Buffer, placement: Placement, *, reserved: bool) -> int:
+    async def push_shard(self, oid: int, index: int, shard: Buffer, placement: Placement, *, reserved: bool) -> int:
         """Stores the erasure-coded shard on its node."""
         key = ShardKey(oid, index)
-        node = placement.holders[index]
+        node = placement.replica_nodes[index]
         logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)
         if node == self._state.me.id:
-            return await self.store_own(key, strip, placement, reserved=reserved)
-        return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, strip, placement, reserved=reserved)
+            return await self.store_own(key, shard, placement, reserved=reserved)
+        return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, shard, placement, reserved=reserved)
 
 
 def _first_error(results: Mapping[K, int]) -> int:

@@ -80,7 +80,7 @@ class PieceWriter:
             self._ended.set()
 
 
-class Keeper:
+class ShardWriter:
     """Makes the changes of recovery in the local store."""
 
     def __init__(self, state: SheepState, shards: Shards | None, batcher: Batcher) -> None:
@@ -168,7 +168,7 @@ class Keeper:
         shards = self.shards
         return await result_of(self._batcher, lambda done: shards.run(key, work, done))
 
-    async def in_lanes(self, keys: list[ShardKey], work: Callable[[list[ShardKey]], object]) -> None:
+    async def in_queues(self, keys: list[ShardKey], work: Callable[[list[ShardKey]], object]) -> None:
         """As ``Shards.run_each``.
 
         :raises RequestError: the work has failed for one shard, and may not have run for others.

@@ -9,7 +9,7 @@ import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -24,12 +24,14 @@ from sheepdog.wire.results import Result
 STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hypervolume
 
 
-class Wanted:
+class ReferenceChecker:
     """Answers from the volume table and from inodes."""
 
-    def __init__(self, state: SheepState, standing: Standing, batcher: Batcher, gateway: Callable[[], Gateway]) -> None:
+    def __init__(
+        self, state: SheepState, shared: RecoveryState, batcher: Batcher, gateway: Callable[[], Gateway]
+    ) -> None:
         self._state = state
-        self._standing = standing
+        self._shared = shared
         self._batcher = batcher
         self.gateway = gateway
 
@@ -60,7 +62,7 @@ class Wanted:
 
         :param version: the epoch of that version, or ``LIVE`` for a live shard.
         """
-        if self._standing.removed_in(oid) >= min(version, self._state.epoch):
+        if self._shared.removed_in(oid) >= min(version, self._state.epoch):
             return False
         return version == LIVE or self.may_be_new(oid, version) or await self.referenced(oid)
 
@@ -72,11 +74,11 @@ class Wanted:
         """
         volume = self._state.vdis.get(vid_of(oid))
         writable = volume is not None and not volume.snapshot and not volume.deleted
-        return writable and version >= self._standing.progress.gathered
+        return writable and version >= self._shared.progress.clean_epoch
 
     async def in_use(self, oid: int) -> bool:
         """Whether the object was not removed in this epoch, and some volume uses it."""
-        return not self._standing.removed_here(oid) and await self.referenced(oid)
+        return not self._shared.removed_here(oid) and await self.referenced(oid)
 
     async def referenced(self, oid: int) -> bool:
         """Whether any live volume uses this object; True when that cannot be ruled out."""
@@ -106,7 +108,7 @@ class Wanted:
         :raises RequestError: a map cannot be read now.
         """
         known = self._state.vdis.get(vid_of(oid))
-        if known is None or self._standing.removed_in(oid):
+        if known is None or self._shared.removed_in(oid):
             return False
         if is_inode(oid):
             return not known.deleted

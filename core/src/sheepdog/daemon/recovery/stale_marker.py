@@ -29,7 +29,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
-from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.shared_state import RecoveryState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.deleted_inodes import sums_of_deleted
@@ -44,37 +44,37 @@ logger = logging.getLogger(__name__)
 # An epoch, its ring (None if that must be read from the epoch log), and the lowered replica counts by vid.
 _Unchecked: TypeAlias = tuple[int, Ring | None, dict[int, int]]
 
-InLanes: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], object]], Awaitable[None]]
+InQueues: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], object]], Awaitable[None]]
 AT_ONCE = 256  # objects that are checked without yielding, and marked stale together
 
 
-class Aside:
+class StaleMarker:
     """Checks the store against each epoch, and marks stale the shards that did not belong here."""
 
     def __init__(
         self,
         state: SheepState,
-        standing: Standing,
+        shared: RecoveryState,
         shards: Shards,
         placer: Placer,
         executor: Executor,
         index: StaleIndex,
         ring: RingOf,
-        in_lanes: InLanes,
+        in_queues: InQueues,
     ) -> None:
         """Keeps the collaborators.
 
         :param ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
-        :param in_lanes: runs work in the queues of these shards, after the earlier changes.
+        :param in_queues: runs work in the queues of these shards, after the earlier changes.
         """
         self._state = state
-        self._standing = standing
+        self._shared = shared
         self._shards = shards
         self._placer = placer
         self._executor = executor
         self._index = index
         self._ring = ring
-        self._in_lanes = in_lanes
+        self._in_lanes = in_queues
         self.staged: Callable[[ShardKey], bool] = lambda key: False  # such a shard stays (``staging``)
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
@@ -99,7 +99,7 @@ class Aside:
         if lowered is not None or not self._rings or self._rings[-1] != unchecked:
             self._rings.append(unchecked)
         if lowered is not None:
-            self._standing.progress.lowered = _lowered(self._rings)
+            self._shared.progress.lowered = _lowered(self._rings)
         if len(self._rings) > 1 or self._given_again():
             self._shards.gate = self._doubtful
 
@@ -155,11 +155,11 @@ class Aside:
             if not self._keeps_all(sequence):
                 await self.retire(self._last_valid(rings, same_epoch=len(rings) == 1 and not lifted))
             # Save before the gate opens. Otherwise a restart would treat later writes as older than these rings.
-            progress = self._standing.progress
+            progress = self._shared.progress
             if self._rings[: len(rings)] == rings and (rings[-1][0] > progress.retired or progress.lowered):
                 progress.retired = max(progress.retired, rings[-1][0])
                 progress.lowered = _lowered(self._rings[len(rings) :])
-                await self._standing.save(self._executor)
+                await self._shared.save(self._executor)
             if self._rings[: len(rings)] != rings:
                 return
             self._rings = self._rings[len(rings) :]

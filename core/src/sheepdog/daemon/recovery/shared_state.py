@@ -7,7 +7,7 @@ import logging
 import anyio
 
 from sheepdog.contracts.services import Executor
-from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 RETRY_S = 1.0
 
 
-class Standing:
+class RecoveryState:
     """The shared state of one node's recovery, for the current epoch and the earlier ones."""
 
     def __init__(self, state: SheepState, notes: Notes, *, wildcard: bool) -> None:
@@ -30,9 +30,9 @@ class Standing:
         """The addresses of the nodes that the operator has removed. Recovery does not wait for their shards."""
         self.generation = 0
         """Grows whenever a shard that is being fetched may no longer belong here."""
-        self.unsettled = Unsettled(notes)
-        self._mended: set[int] = set()  # objects that were resynced in ``_mended_epoch``
-        self._mended_epoch = 0
+        self.divergent = DivergentObjects(notes)
+        self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
+        self._resynced_epoch = 0
 
     async def save(self, executor: Executor) -> None:
         """Makes the progress durable, and retries for as long as the disk refuses it."""
@@ -54,16 +54,16 @@ class Standing:
         """Whether the object was removed from this node in the current epoch."""
         return self.removed_in(oid) >= self._state.epoch
 
-    def mended(self, oid: int) -> None:
+    def resynced(self, oid: int) -> None:
         """Records that all nodes of the object have their shards in the current epoch."""
-        if self._mended_epoch != self._state.epoch:
-            self._mended_epoch = self._state.epoch
-            self._mended = set()
-        self._mended.add(oid)
+        if self._resynced_epoch != self._state.epoch:
+            self._resynced_epoch = self._state.epoch
+            self._resynced = set()
+        self._resynced.add(oid)
 
-    def must_mend(self, oid: int) -> bool:
+    def needs_resync(self, oid: int) -> bool:
         """Whether shards of the object may be missing or divergent, so that a write must resync it first."""
         epoch = self._state.epoch
-        if oid in self.unsettled.oids:
+        if oid in self.divergent.oids:
             return True
-        return self.progress.gathered != epoch and not (self._mended_epoch == epoch and oid in self._mended)
+        return self.progress.clean_epoch != epoch and not (self._resynced_epoch == epoch and oid in self._resynced)
