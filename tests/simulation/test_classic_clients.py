@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
+from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.volume_io.device_lease import DeviceLease
 from sheepdog.model.clusterinfo import ClusterFlag

@@ -7,8 +7,8 @@ import trio
 
 from sheepdog.client.management import JobFailed, NotFound
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
+from sheepdog.daemon.compat.release_1_2.merged_settings import MergedSettings
 from sheepdog.daemon.jobs import programs, records
-from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import is_data

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from sheepdog.builtin.copies import CopiesFactory
-from sheepdog.daemon.objects.client_requests import ClientRequests
+from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes

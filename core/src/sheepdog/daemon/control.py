@@ -8,8 +8,6 @@ from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
-from sheepdog.daemon.admin.classic_requests import register_classic
-from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, Source
@@ -29,7 +27,6 @@ from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.attributes import Attributes
 from sheepdog.daemon.catalog.cache_modes import CacheModes
 from sheepdog.daemon.catalog.commands import Commands
-from sheepdog.daemon.catalog.header_writes import HeaderWrites
 from sheepdog.daemon.catalog.interface import VolumeContents
 from sheepdog.daemon.catalog.locks import Locks
 from sheepdog.daemon.catalog.object_search import ObjectSearch
@@ -48,6 +45,12 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
+from sheepdog.daemon.compat.classic_clients.control_requests import register_classic
+from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
+from sheepdog.daemon.compat.classic_clients.pending_tags import SentTags
+from sheepdog.daemon.compat.release_1_2.conversion import Conversion
+from sheepdog.daemon.compat.release_1_2.known_volumes import KnownVolumes
+from sheepdog.daemon.compat.release_1_2.merged_settings import MergedSettings
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.jobs.programs import ProgramJobs
 from sheepdog.daemon.jobs.runner import Runner
@@ -66,6 +69,7 @@ from sheepdog.daemon.management.tenant_facts import TenantFacts
 from sheepdog.daemon.management.tenants import Tenants
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.metadata.codings import Codings
+from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.modules.loading import Context, Hooks, Modules, RunDog
 from sheepdog.daemon.modules.operations import NodeCatalog, NodeMember, NodePlacement
@@ -132,23 +136,27 @@ class Control:
         clock = services.clock
         self.state = state
         self.sequencer = Sequencer(state.me.id)
-        self.membership = Membership(
-            state, driver, backend, peers, self.sequencer, lifecycle, services, auto_vnodes=auto_vnodes,
-            witness=witness, coders=schemes.installed,
+        self.known_volumes = KnownVolumes(state, backend, lambda: self.membership.admitted)
+        self.membership: Membership = Membership(
+            state, driver, backend, peers, self.sequencer, lifecycle, services, self.known_volumes,
+            auto_vnodes=auto_vnodes, witness=witness, coders=schemes.installed,
         )  # fmt: skip
         self.barrier = Barrier(self.membership, peers, gateway, clock)
         self.health = Health(state, self.membership, backend, clock, version, services.transport, peers, [*facts])
         ask_all = self.health.ask_all
         self.features = Features(state, self.membership, self.barrier, backend, ask_all, spawn)
-        self.settings = Settings(state, self.membership, self.barrier, backend, spawn, modules or {})
+        ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
+        merged = MergedSettings(state, self.membership, state.settings, backend, spawn)
+        self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, modules or {})
         self.codings = Codings(state, schemes, self.membership, self.settings, backend, spawn)
         VidRows(state, self.membership, self.settings)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
         CacheModes(state, self.settings, self.barrier, spawn)
+        tags = SentTags(clock)
         self.vdis: Vdis = Vdis(
             state, self.membership, self.sequencer, self.barrier, objects, backend, peers, clock, spawn,
             self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones),
-            self.settings, self.jobs,
+            self.settings, self.jobs, tags,
         )  # fmt: skip
         attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)
@@ -161,7 +169,7 @@ class Control:
             self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, programs.order,
             lambda command, handler: tenants.serve(command, handler),
         )  # fmt: skip
-        self.header_writes = HeaderWrites(self.vdis, objects, spawn)
+        self.header_writes = HeaderWrites(self.vdis, tags, objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
         self.absence = Absence(state, self.membership)
@@ -211,8 +219,7 @@ class Control:
             self.features, clock,
         )  # fmt: skip
         creation = Creation(
-            self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, shares, inheritance, contents,
-            services.random,
+            self.vdis, self.commands, listing, holdings, self.terms, shares, inheritance, contents, services.random,
         )  # fmt: skip
         self.health.sources.append(TenantFacts(self.vdis, listing, self.terms, shares, clock, spawn).facts)
         status = Status(self.vdis, self.overview, peers)

@@ -31,21 +31,21 @@ from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.health import pack_loads
 from sheepdog.daemon.admin.measuring import Measuring
-from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
 from sheepdog.daemon.catalog.host_paths import NodePaths
-from sheepdog.daemon.catalog.inode_coherence import Coherence
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.cluster.connectivity import Connectivity
 from sheepdog.daemon.cluster.crash_watch import CrashWatch
 from sheepdog.daemon.cluster.standby_paths import StandbyPaths
+from sheepdog.daemon.compat.classic_clients.inode_coherence import Coherence
+from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
+from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
 from sheepdog.daemon.modules.loading import Hooks, RunDog
-from sheepdog.daemon.objects.client_requests import ClientRequests
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer
@@ -450,7 +450,7 @@ class Sheep:
                 tasks.start_soon(self._rest)
                 tasks.start_soon(self.recovery.run)
                 tasks.start_soon(self.scrubber.run)
-                tasks.start_soon(self.control.membership.known.run, self.control.vdis.steps.make_known)
+                tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)
                 tasks.start_soon(self.control.jobs.run)
                 tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)
@@ -489,7 +489,7 @@ class Sheep:
                     await listener.aclose()
                 await self._drain()
                 with anyio.move_on_after(DRAIN_S):
-                    await self.control.membership.known.save()
+                    await self.control.known_volumes.save()
                     await self.control.settings.settle()
                 await self.directories.generations.finish()
                 # Requests that still wait fail with the other tasks. The front ends must know by then that the node

@@ -1,16 +1,13 @@
 """Locks of volumes, and attributes."""
 
-from contextlib import nullcontext
-
 import anyio
 import pytest
 
-from sheepdog.daemon.catalog.inode_coherence import Coherence
 from sheepdog.errors import VdiLocked
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.hashing import vdi_hash
-from sheepdog.model.ids import attribute_oid, inode_oid
+from sheepdog.model.ids import attribute_oid
 from sheepdog.model.vdi_state import LockState, SharedState, unpack_vdi_states
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import CheckpointRequest, CoherenceRequest, VdiRequest, VdiResponse
@@ -112,37 +109,6 @@ async def test_shared_lock():
         assert await release(one, kind=SHARED) == 0
         assert await release(two, kind=SHARED) == 0
         assert three.state.vdis.get(TEST).lock_state is LockState.UNLOCKED
-
-
-@pytest.mark.parametrize("seed", range(2))
-async def test_a_map_write_waits_until_the_others_are_invalidated(seed):
-    """So does a second write that comes when only this sheep has applied the first one's announcement."""
-    async with machines(seed=seed, delay_s_max=0.2) as world:
-        sheep = one, two, three = await sheep_with_locks(world, 3)
-        seen, announced = [], []
-
-        def announce(vid, *, validate):
-            announced.append(vid)
-            return one.control.locks.coherence(vid, validate=validate)
-
-        coherence = Coherence(one.state, announce, world.tasks.start_soon, nullcontext(), {})
-        for each in sheep:
-            assert await each.lock(b"test", SHARED) == 0
-
-        def write():
-            seen.append([freshness(two), freshness(three)])
-
-        for each in (two, three):
-            await each.control.locks.coherence(TEST, validate=True)
-        assert freshness(one) == [FRESH, FRESH, FRESH]
-        coherence.invalidate_others(inode_oid(TEST), write)
-        while freshness(one)[0] is not MODIFIED:
-            await anyio.sleep(0.001)
-        coherence.invalidate_others(inode_oid(TEST), write)
-        await world.until(lambda: len(seen) == 2)
-
-        assert seen == [[[MODIFIED, INVALID, INVALID]] * 2] * 2
-        assert announced == [TEST]
 
 
 async def test_lock_follows_snapshot():

@@ -436,7 +436,7 @@ class Sheep:
 
     async def run(self):
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self.control.membership.known.run, self.control.vdis.steps.make_known)
+            tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)
             tasks.start_soon(self.control.jobs.run)
             with self.scope:
                 try:

@@ -1,8 +1,7 @@
 """The catalogue: which volumes exist, and every change to that.
 
 ``vdi`` creates, snapshots, finds and deletes volumes; ``commands``, ``locks`` and ``attributes`` answer the other
-management requests. ``header_writes``, ``classic_map_writes`` and ``inode_coherence`` check what clients of the classic
-protocol write into inodes. ``interface`` is what open volumes see of the catalogue.
+management requests. ``interface`` is what open volumes see of the catalogue.
 
 The catalogue keeps its records in objects, which it reaches through ``interfaces.Objects``.
 """

@@ -49,7 +49,7 @@ class Locks:
         self._membership = membership
         self._spawn = spawn
         self.outdated: dict[int, object] = {}
-        """Shared volumes whose inode our clients must read again, whatever the table says (``inode_coherence``)."""
+        """Shared volumes whose inode our clients must read again, whatever the table says (``Coherence``)."""
         self._given_up: set[int] = set()  # normal locks that no local client needs, and that could not be released
         membership.extra("abandoned", self._export, self._restore)
         membership.on_returned(self._returned)

@@ -5,7 +5,7 @@ it asks when it must allocate, copy or free an object, and waits for the gateway
 cluster loses its leases, and the new epoch rejects its changes in flight. The table is not stored, because no volume
 stays open when all sheep stop.
 
-Clients of the classic protocol know nothing of leases. Their sheep asks on their behalf (``classic_map_writes``), as a
+Clients of the classic protocol know nothing of leases. Their sheep asks on their behalf (``ClassicMaps``), as a
 different *party* from its own open volumes.
 """
 

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from typing import Protocol
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.deletions import Deletions, to_delete
 from sheepdog.daemon.catalog.lookups import Lookups
 from sheepdog.daemon.catalog.map_leases import MapLeases
 from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, PendingChildren
-from sheepdog.daemon.catalog.pending_tags import SentTags
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
-from sheepdog.daemon.catalog.vdi_steps import ALTERED, VdiSteps
+from sheepdog.daemon.catalog.vdi_steps import ALTERED, CHANGED, VdiSteps
 from sheepdog.daemon.catalog.volume_users import Users
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
@@ -50,6 +50,7 @@ from sheepdog.model.inode import (
     NAME_BYTES,
     NR_COPIES_OFFSET,
     TAG_OFFSET,
+    VDI_SIZE_OFFSET,
     InodeHeader,
     map_offset,
     name_field,
@@ -59,6 +60,13 @@ from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import VdiRequest, VdiResponse, unpack_names, unpack_new_vdi_name
 from sheepdog.wire.results import Result
+
+
+class PendingTags(Protocol):
+    """The tags that classic clients have set for the snapshots that they are about to request."""
+
+    def take(self, vid: int, connection: int = 0) -> bytes | None:
+        """Removes and returns the newest tag for that volume, preferably one that was set over that connection."""
 
 
 class Vdis(Lookups):
@@ -80,6 +88,7 @@ class Vdis(Lookups):
         use_class: Callable[[str, int], Awaitable[None]],
         settings: Settings,
         jobs: Runner,
+        tags: PendingTags,
     ) -> None:
         """
         :param bind: records the plugin of a policy byte on every member, or raises.
@@ -101,7 +110,7 @@ class Vdis(Lookups):
         self._reclaimer = Reclaimer(objects, state.anchor_record)
         self.deletions = Deletions(state, membership, sequencer, barrier, objects, self._reclaimer, half_done, jobs)
         self.steps: VdiSteps = VdiSteps(self, membership, backend, self.map_leases, self.deletions)
-        self.tags = SentTags(clock)
+        self.tags = tags
         self.users = Users(state, membership, settings, peers, lambda vid: self.steps.opened.users(vid))
 
     # ---- lookup
@@ -180,6 +189,12 @@ class Vdis(Lookups):
                 header = await self._new_volume(lock, wanted, name, result, disk_class or "")
         await self.barrier.wait()
         return header, snapshot
+
+    async def grow(self, lock: ClusterLock, vid: int, working: InodeHeader, size: int) -> None:
+        """Grows the volume to at least that size, and tells its open devices."""
+        if size > working.vdi_size:
+            await self.objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
+            await lock.finish(CHANGED, vid=vid)
 
     async def set_tag(self, lock: ClusterLock, working: InodeHeader, tag: bytes) -> None:
         """Writes the tag that the volume will have as a snapshot, over any that another client has set meanwhile.

@@ -7,16 +7,44 @@ member writes the rows of the vids that a command has changed, and the cluster a
 
 from __future__ import annotations
 
+import base64
+import logging
 from collections.abc import Iterator
 from dataclasses import replace
 
-from sheepdog.daemon.cluster.known_volumes import pack_row, unpack_row
+import cbor2
+
+from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ProtocolError
 from sheepdog.model.settings import VID
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.settings_view import Edit
+
+logger = logging.getLogger(__name__)
+
+
+def kept(state: VdiState) -> VdiState:
+    """The state as it is saved. Only the inode may say that a volume is deleted, as its vid may be reused by then."""
+    if state.deleted:
+        return replace(state.unlocked(), deleted=False, name=b"", snap_id=1)
+    return state.unlocked()
+
+
+def pack_row(state: VdiState) -> str:
+    """The text of a row in the table of vids."""
+    return base64.b64encode(cbor2.dumps(messages.pack_state(kept(state)))).decode()
+
+
+def unpack_row(text: str) -> VdiState | None:
+    """What ``pack_row`` made; ``None`` if it did not."""
+    try:
+        return messages.unpack_state(cbor2.loads(base64.b64decode(text)))
+    except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError) as error:
+        logger.warning("skipping a row of the table of vids: %s", error)
+        return None
 
 
 class VidRows:

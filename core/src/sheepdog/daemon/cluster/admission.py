@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 
 import cbor2
 
@@ -82,6 +82,19 @@ class DirectoryGuard:
 
     def session_ended(self, *, on_purpose: bool) -> None:
         """:param on_purpose: the sheep gave up its membership."""
+
+
+class SavedVolumes(Protocol):
+    """The file in which a node saves its volume table, until the cluster has the feature ``metadata``."""
+
+    async def load(self) -> None:
+        """Reads what an earlier process has saved."""
+
+    def remembered(self) -> list[VdiState]:
+        """The volumes that ``load`` has found. They are returned only once."""
+
+    async def save(self) -> None:
+        """Writes the volume table to the file, or logs why it cannot."""
 
 
 class MetadataKeeper:

@@ -27,6 +27,7 @@ from sheepdog.daemon.cluster.admission import (
     DirectoryGuard,
     Member,
     MetadataKeeper,
+    SavedVolumes,
     Transfer,
     adopt_configuration,
     configuration,
@@ -34,7 +35,6 @@ from sheepdog.daemon.cluster.admission import (
 )
 from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.cluster.failed_changes import FailedChanges
-from sheepdog.daemon.cluster.known_volumes import KnownVolumes
 from sheepdog.daemon.cluster.local_volumes import inventory, local_states
 from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.cluster.sequencer import Sequencer
@@ -72,6 +72,7 @@ class Membership(SessionKeeper):
         sequencer: Sequencer,
         lifecycle: Lifecycle,
         services: Services,
+        known: SavedVolumes,
         *,
         auto_vnodes: bool,
         witness: bool,
@@ -98,7 +99,7 @@ class Membership(SessionKeeper):
         self._speaks = messages.PLAIN if proof is None else messages.TLS | (0 if proof.needed else messages.PLAIN)
         self.guard = DirectoryGuard()
         self.metadata = MetadataKeeper()
-        self.known = KnownVolumes(state, backend, lambda: self.admitted)
+        self.known = known
         self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
         self.on_unfinished: list[Callable[[tuple[Any, ...]], None]] = []  # told the half-done volumes of a joiner
         self._backend = backend

@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 
 from sheepdog.daemon.catalog.commands import Commands, How, Which
 from sheepdog.daemon.catalog.group_snapshots import VOLUMES_MAX
-from sheepdog.daemon.catalog.header_writes import HeaderWrites
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
 from sheepdog.daemon.catalog.vdi import Vdis, child_of
 from sheepdog.daemon.cluster.messages import Fields
@@ -83,7 +82,6 @@ class Creation:
 
     _vdis: Vdis
     _commands: Commands
-    _header_writes: HeaderWrites
     _listing: Listing
     _holdings: Holdings
     _terms: Terms
@@ -341,7 +339,7 @@ class Creation:
                 records = await self._holdings.growth(scope, self._terms.identity_of(name).decode(), *sizes)
                 await self._settings.change_in_batches(records)
             identity = self._settings.text(IDENTITY, name)
-            await self._header_writes.grow(lock, vid, header, stored)
+            await self._vdis.grow(lock, vid, header, stored)
         await self._vdis.barrier.wait()
         return await self._listing.describe(commands.Describe(identity=identity or None, name=name))
 

@@ -22,10 +22,9 @@ from sheepdog.daemon.cluster.admission import MetadataKeeper
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields, Greeting
-from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.metadata import reserve
 from sheepdog.daemon.metadata.changes import unpack_changes
-from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.rows import Position, Rows
 from sheepdog.daemon.state import OK, SheepState
@@ -50,7 +49,7 @@ from sheepdog.model.settings import (
     Change,
     batches,
 )
-from sheepdog.toolkit.settings_view import Edit, Setting, Written, size_of
+from sheepdog.toolkit.settings_view import Edit, Key, Setting, Written, size_of
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
@@ -76,6 +75,37 @@ class Recorded(Protocol):
         """The rows have come into force after an outage. The state takes from them what it lacks."""
 
 
+class FormerSettings(Protocol):
+    """Keeps the rows as release 1.2 does, until the cluster has the feature ``metadata``."""
+
+    newest: int
+    """The highest version of any row."""
+
+    def put(self, edits: Iterable[Edit]) -> None:
+        """Applies the edits, which all get the same new version."""
+
+    def volume_gone(self, name: bytes, more: Sequence[Edit]) -> None:
+        """Removes the rows of the volume, and applies ``more``."""
+
+    def volume_renamed(self, name: bytes, target: bytes, more: Sequence[Edit]) -> None:
+        """Moves the rows of the volume to its new name, and applies ``more``."""
+
+    def trashed_text(self, identity: str, subject: str) -> str | None:
+        """See ``Settings.trashed_text``."""
+
+    def reset(self) -> None:
+        """Forgets all rows, because the cluster was formatted."""
+
+    async def save(self) -> None:
+        """Writes the rows to this node's file."""
+
+    async def read_file(self) -> list[tuple[Key, Setting]]:
+        """The rows in this node's file."""
+
+    async def remove_files(self) -> None:
+        """Removes the files that the file ``metadata`` has replaced."""
+
+
 class Settings(MetadataKeeper):
     """The settings as one node has them."""
 
@@ -84,11 +114,16 @@ class Settings(MetadataKeeper):
         state: SheepState,
         membership: Membership,
         barrier: Barrier,
-        backend: Backend,
+        ordered: OrderedSettings,
+        merged: FormerSettings,
         spawn: Spawn,
         modules: Container[str],
     ) -> None:
-        """:param modules: the names of the modules that this node has."""
+        """
+        :param ordered: keeps the rows in a cluster that has the feature ``metadata``.
+        :param merged: keeps them until then.
+        :param modules: the names of the modules that this node has.
+        """
         self._state = state
         self._sequencer = membership.sequencer
         self._members = membership.members
@@ -98,8 +133,8 @@ class Settings(MetadataKeeper):
         self._spawn = spawn
         self._view = state.settings
         self.recorded: list[Recorded] = []
-        self._ordered = OrderedSettings(state, membership, self._view, backend, spawn)
-        self._merged = MergedSettings(state, membership, self._view, backend, spawn)
+        self._ordered = ordered
+        self._merged = merged
         self.of: Callable[[str], Mapping[bytes, Setting]] = self._view.of
         """All settings of a subject, by name."""
         self.text: Callable[[str, bytes], str | None] = self._view.text
@@ -117,7 +152,7 @@ class Settings(MetadataKeeper):
         return Feature.METADATA in self._state.features.on
 
     @property
-    def _keeper(self) -> OrderedSettings | MergedSettings:
+    def _keeper(self) -> OrderedSettings | FormerSettings:
         return self._ordered if self.is_ordered else self._merged
 
     @property

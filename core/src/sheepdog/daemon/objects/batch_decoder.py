@@ -1,7 +1,7 @@
 """Decodes runs of small reads, writes and creations straight from a receive buffer.
 
 Building and dispatching a ``Request`` costs about as much as a small cached read itself. This fast path therefore
-parses the frequent requests in place, and calls the same methods as ``client_requests`` and ``peer_requests``. It
+parses the frequent requests in place, and calls the same methods as ``ClientRequests`` and ``peer_requests``. It
 decides no result itself. It stops at the first unusual or incomplete request, where the general decoder continues.
 """
 

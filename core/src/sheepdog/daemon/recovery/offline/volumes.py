@@ -11,7 +11,7 @@ from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.stopped_disks import ShardContent, Trust
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.catalog.vdi_child import pending_in
-from sheepdog.daemon.cluster.known_volumes import unpack_row
+from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.cluster.local_volumes import recorded_state, state_of
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.recovery.offline.ages import Ages

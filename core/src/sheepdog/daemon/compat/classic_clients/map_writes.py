@@ -3,8 +3,8 @@
 Such a client reads the inode once. It creates an object where it sees a hole, and then writes its vid into the map.
 Other clients may have the volume open meanwhile, so before either request proceeds:
 
-* this sheep acquires the map lease on the client's behalf (``map_leases``), which makes open volumes stop trusting
-  their cached maps;
+* this sheep acquires the map lease on the client's behalf (``catalog.map_leases``), which makes open volumes stop
+  trusting their cached maps;
 * a create of an object that exists by now becomes a write, which keeps the other clients' data, and a new object is
   filled with what the volume currently shows there.
 

@@ -11,15 +11,15 @@ inodes are available and no volume is being moved.
 
 from __future__ import annotations
 
-import base64
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import anyio
 import cbor2
 
+from sheepdog.daemon.catalog.vid_rows import kept
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
@@ -43,13 +43,6 @@ def pack(ctime: int, states: Iterable[VdiState], forgotten: Iterable[int] = ()) 
     return pack_record(cbor2.dumps([ctime, records]))
 
 
-def kept(state: VdiState) -> VdiState:
-    """The state as it is saved. Only the inode may say that a volume is deleted, as its vid may be reused by then."""
-    if state.deleted:
-        return replace(state.unlocked(), deleted=False, name=b"", snap_id=1)
-    return state.unlocked()
-
-
 def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
     """The volumes of the cluster ``ctime``, from the records up to the first damaged one."""
     found: dict[int, VdiState] = {}
@@ -67,20 +60,6 @@ def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
         except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError):
             break
     return found
-
-
-def pack_row(state: VdiState) -> str:
-    """The text of a row in the table of vids."""
-    return base64.b64encode(cbor2.dumps(messages.pack_state(kept(state)))).decode()
-
-
-def unpack_row(text: str) -> VdiState | None:
-    """What ``pack_row`` made; ``None`` if it did not."""
-    try:
-        return messages.unpack_state(cbor2.loads(base64.b64decode(text)))
-    except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError) as error:
-        logger.warning("skipping a row of the table of vids: %s", error)
-        return None
 
 
 @dataclass(eq=False, repr=False)

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
-from sheepdog.daemon.catalog.header_writes import HeaderWrites
-from sheepdog.daemon.catalog.inode_coherence import Coherence
+from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
+from sheepdog.daemon.compat.classic_clients.inode_coherence import Coherence
+from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.reads import is_too_long
 from sheepdog.daemon.objects.references import is_map_write

@@ -26,15 +26,15 @@ from sheepdog.contracts.services import Buffer
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.vdi_steps import CHANGED
 from sheepdog.daemon.cluster.sequencer import ClusterLock
+from sheepdog.daemon.compat.classic_clients.pending_tags import SentTags
 from sheepdog.daemon.interfaces import Objects, Spawn
 from sheepdog.errors import ClusterUnavailable, ReadOnlyObject, SessionLost, SheepdogError, VdiNotFound
-from sheepdog.model.ids import INODE_BIT, VID_MASK, VID_SHIFT, inode_oid, is_inode, vid_of
+from sheepdog.model.ids import INODE_BIT, VID_MASK, VID_SHIFT, is_inode, vid_of
 from sheepdog.model.inode import (
     BTREE_COUNTER_OFFSET,
     FIELDS_BYTES,
     NAME_BYTES,
     TAG_OFFSET,
-    VDI_SIZE_OFFSET,
     InodeHeader,
 )
 
@@ -46,8 +46,9 @@ Write: TypeAlias = Callable[[Buffer], Awaitable[int]]  # stores the bytes where 
 class HeaderWrites:
     """Checks and merges clients' writes to the headers of known volumes."""
 
-    def __init__(self, vdis: Vdis, objects: Objects, spawn: Spawn) -> None:
+    def __init__(self, vdis: Vdis, tags: SentTags, objects: Objects, spawn: Spawn) -> None:
         self._vdis = vdis
+        self._tags = tags
         self._objects = objects
         self._spawn = spawn
 
@@ -113,12 +114,12 @@ class HeaderWrites:
         tag_alone = offset == TAG_OFFSET and len(data) == NAME_BYTES
         if now.is_snapshot and (tag_alone or not written.is_snapshot):
             if tag_alone:  # it was still the working volume when the client read it
-                self._vdis.tags.put(now.vdi_id, written.tag, connection)
+                self._tags.put(now.vdi_id, written.tag, connection)
             else:
                 await self._elsewhere(lock, now, written)
             return 0
         if not now.is_snapshot and (tag_alone or written.tag not in (b"", now.tag)):
-            self._vdis.tags.put(vid, written.tag, connection)
+            self._tags.put(vid, written.tag, connection)
         merged = replace(
             now,
             tag=written.tag if tag_alone or written.tag else now.tag,
@@ -136,12 +137,6 @@ class HeaderWrites:
         """Redirects a resize to the working volume, because the client's volume has since become a snapshot."""
         if written.vdi_size > now.vdi_size:
             vid, working = (await self._vdis.lookup(lock, now.name)).found()
-            await self.grow(lock, vid, working, written.vdi_size)
+            await self._vdis.grow(lock, vid, working, written.vdi_size)
         else:
             raise ReadOnlyObject(f"vid={now.vdi_id:x} has become a snapshot")
-
-    async def grow(self, lock: ClusterLock, vid: int, working: InodeHeader, size: int) -> None:
-        """Grows the volume to at least that size, and tells its open devices."""
-        if size > working.vdi_size:
-            await self._objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
-            await lock.finish(CHANGED, vid=vid)
