@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.orders import Orders
@@ -101,100 +102,161 @@ from sheepdog.wire.extensions import (
 from sheepdog.wire.opcodes import Op
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataPlane:
+    """What the control plane uses of the parts that store and serve objects.
+
+    :param facts: their sources for the health report.
+    :param before_shutdown: runs before the cluster is shut down.
+    :param contents: returns the access to volumes' data, which is constructed after the control plane.
+    """
+
+    backend: Backend
+    peers: PeerCaller
+    objects: Objects
+    gateway: Gateway
+    schemes: Schemes
+    keys: VolumeKeys
+    repairs: Repairs | None = None
+    staging: Staging | None = None
+    inventory: Inventory | None = None
+    facts: Sequence[Source] = ()
+    before_shutdown: Callable[[], Awaitable[None]] | None = None
+    contents: Callable[[], VolumeContents] = VolumeContents
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ControlOptions:
+    """What the command line and the installation decide for the control plane.
+
+    :param auto_vnodes: the sheep was started without ``-V``.
+    """
+
+    auto_vnodes: bool
+    version: str = ""
+    hostname: str = ""
+    witness: bool = False
+    modules: Hooks = field(default_factory=dict)
+    run_dog: RunDog | None = None
+
+
 class Control:
     """Everything of a sheep that is not the data path."""
 
     def __init__(
         self,
-        *,
         state: SheepState,
         driver: ClusterDriver,
-        backend: Backend,
-        peers: PeerCaller,
-        objects: Objects,
-        gateway: Gateway,
         dispatcher: Dispatcher,
         lifecycle: Lifecycle,
         services: Services,
         spawn: Spawn,
-        auto_vnodes: bool,
-        schemes: Schemes,
-        keys: VolumeKeys,
-        version: str = "",
-        hostname: str = "",
-        witness: bool = False,
-        repairs: Repairs | None = None,
-        facts: Sequence[Source] = (),
-        before_shutdown: Callable[[], Awaitable[None]] | None = None,
-        contents: Callable[[], VolumeContents] = VolumeContents,
-        staging: Staging | None = None,
-        inventory: Inventory | None = None,
-        modules: Hooks | None = None,
-        run_dog: RunDog | None = None,
+        data: DataPlane,
+        options: ControlOptions,
     ) -> None:
-        """:param auto_vnodes: the sheep was started without ``-V``."""
-        clock = services.clock
+        """Constructs the packages from the bottom up. Listeners are called in the order of their construction."""
         self.state = state
+        self._driver = driver
+        self._lifecycle = lifecycle
+        self._services = services
+        self._spawn = spawn
+        self._data = data
+        self._options = options
+        self._make_replicated_state()
+        self._make_catalog()
+        self._make_admin()
+        self._make_hosts()
+        self._make_management()
+        self._make_modules()
+        self.disks = DiskOperations(data.backend)
+        self.tracers = Tracers(dispatcher, services.clock)
+        register_classic(dispatcher, self.vdis, self.locks, self.attributes, self.admin, self.info, self.disks)
+        self._register(dispatcher)
+        self.health.sources.append(self._facts)
+
+    def _make_replicated_state(self) -> None:
+        state, spawn, data, options = self.state, self._spawn, self._data, self._options
+        clock, backend, peers = self._services.clock, self._data.backend, self._data.peers
         self.sequencer = Sequencer(state.me.id)
         self.known_volumes = KnownVolumes(state, backend, lambda: self.membership.admitted)
         self.membership: Membership = Membership(
-            state, driver, backend, peers, self.sequencer, lifecycle, services, self.known_volumes,
-            auto_vnodes=auto_vnodes, witness=witness, coders=schemes.installed,
+            state, self._driver, backend, peers, self.sequencer, self._lifecycle, self._services, self.known_volumes,
+            auto_vnodes=options.auto_vnodes, witness=options.witness, coders=data.schemes.installed,
         )  # fmt: skip
-        self.barrier = Barrier(self.membership, peers, gateway, clock)
-        self.health = Health(state, self.membership, backend, clock, version, services.transport, peers, [*facts])
-        ask_all = self.health.ask_all
-        self.features = Features(state, self.membership, self.barrier, backend, ask_all, spawn)
+        self.barrier = Barrier(self.membership, peers, data.gateway, clock)
+        self.health = Health(
+            state, self.membership, backend, clock, options.version, self._services.transport, peers, [*data.facts]
+        )
+        self.features = Features(state, self.membership, self.barrier, backend, self.health.ask_all, spawn)
         ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
         merged = MergedSettings(state, self.membership, state.settings, backend, spawn)
-        self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, modules or {})
-        self.codings = Codings(state, schemes, self.membership, self.settings, backend, spawn)
+        self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, options.modules)
+        self.codings = Codings(state, data.schemes, self.membership, self.settings, backend, spawn)
         VidRows(state, self.membership, self.settings)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
+
+    def _make_catalog(self) -> None:
+        state, spawn, data, clock = self.state, self._spawn, self._data, self._services.clock
+        backend, peers = self._data.backend, self._data.peers
         CacheModes(state, self.settings, self.barrier, spawn)
         tags = SentTags(clock)
         self.vdis: Vdis = Vdis(
-            state, self.membership, self.sequencer, self.barrier, objects, backend, peers, clock, spawn,
-            self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones),
-            self.settings, self.jobs, tags,
+            state, self.membership, self.sequencer, self.barrier, data.objects, backend, peers, clock, spawn,
+            self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones), self.settings,
+            self.jobs, tags,
         )  # fmt: skip
         attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)
         unmapped = UnmappedObjects(
             self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers), spawn
         )
-        programs = ProgramJobs(self.jobs, self.settings, clock)
-        self.attachments = VolumeAttachments(self.vdis, peers, gateway, self.features)
+        self._programs = ProgramJobs(self.jobs, self.settings, clock)
+        self.attachments = VolumeAttachments(self.vdis, peers, data.gateway, self.features)
         self.commands = Commands(
-            self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, programs.order,
-            lambda command, handler: tenants.serve(command, handler),
+            self.vdis, self.codings, self.renames, unmapped, data.keys, self.attachments, self._programs.order,
+            lambda command, handler: self._tenants.serve(command, handler),
         )  # fmt: skip
-        self.header_writes = HeaderWrites(self.vdis, tags, objects, spawn)
+        self.header_writes = HeaderWrites(self.vdis, tags, data.objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
         self.absence = Absence(state, self.membership)
+
+    def _make_admin(self) -> None:
+        state, spawn, data, clock = self.state, self._spawn, self._data, self._services.clock
+        backend, peers = self._data.backend, self._data.peers
         self.disk_list = DiskList(state, self.membership, backend, spawn)
         self.admin = Admin(
-            state, self.membership, self.barrier, self.vdis, backend, self.features, lifecycle, clock, spawn,
-            self.disk_list, before_shutdown,
+            state, self.membership, self.barrier, self.vdis, backend, self.features, self._lifecycle, clock, spawn,
+            self.disk_list, data.before_shutdown,
         )  # fmt: skip
         self.conversion = Conversion(
             state, self.membership, self.barrier, backend, self.features, self.settings, self.jobs, peers
         )
-        self.info = Info(state, self.membership, backend, clock, repairs)
+        self.info = Info(state, self.membership, backend, clock, data.repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         self.volumes = VolumeControl(self.vdis, self.locks, self.headers, self.commands, clock)
-        self.space = Space(state, backend, objects, peers, clock, spawn)
-        self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
+        self.space = Space(state, backend, data.objects, peers, clock, spawn)
+        self.censuses = Censuses(
+            state, self.membership, self.settings, backend, data.inventory, peers, self._services, spawn
+        )
         self.commands.add(commands.Census, self.censuses.command)
-        surveyor = Surveyor(state, self.membership, ask_all, self.censuses, backend.executor)
-        rows = HostRows(state, self.membership, self.settings, hostname, services.random, spawn)
-        removed = RemovedHosts(state, self.membership, self.settings, lifecycle, spawn)
-        capacity = ClusterCapacity(state, self.membership, surveyor, self.volumes.list_vdis, backend.executor, spawn)
+
+    def _make_hosts(self) -> None:
+        state, spawn, backend, add = self.state, self._spawn, self._data.backend, self.commands.add
+        self._surveyor = Surveyor(state, self.membership, self.health.ask_all, self.censuses, backend.executor)
+        self._rows = HostRows(
+            state, self.membership, self.settings, self._options.hostname, self._services.random, spawn
+        )
+        self._removed = RemovedHosts(state, self.membership, self.settings, self._lifecycle, spawn)
+        capacity = ClusterCapacity(
+            state, self.membership, self._surveyor, self.volumes.list_vdis, backend.executor, spawn
+        )
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
-        room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
-        self.classes: DiskClasses = DiskClasses(self.vdis, maps, surveyor, backend, room, self.features)
-        add = self.commands.add
+        self._room = Room(
+            state, self._surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor,
+            self._services.clock,
+        )  # fmt: skip
+        self.classes: DiskClasses = DiskClasses(self.vdis, maps, self._surveyor, backend, self._room, self.features)
         add(commands.Capacity, capacity.serve)
         add(commands.Balance, capacity.serve)
         add(commands.Move, self.classes.move)
@@ -202,30 +264,34 @@ class Control:
         add(commands.Classes, self.classes.list_classes)
         add(commands.Versions, self.features.show)
         add(commands.FinishUpgrade, self.features.finish)
-        add(commands.PlanCopy, room.plan_copy)
-        add(commands.Headroom, room.tell_headroom)
-        quorum = Quorum(state, self.membership, driver, backend)
+        add(commands.PlanCopy, self._room.plan_copy)
+        add(commands.Headroom, self._room.tell_headroom)
+        quorum = Quorum(state, self.membership, self._driver, backend)
         add(commands.Quorum, quorum.describe)
         add(commands.RestoreQuorum, quorum.restore)
+
+    def _make_management(self) -> None:
+        data, clock, peers, add = self._data, self._services.clock, self._data.peers, self.commands.add
         self.overview = ClusterOverview(
-            state, self.membership, clock, self.health, rows, self.headers, self.vdis, self.absence, self.space,
-            self.censuses,
+            self.state, self.membership, clock, self.health, self._rows, self.headers, self.vdis, self.absence,
+            self.space, self.censuses,
         )  # fmt: skip
-        listing = Listing(self.vdis, self.headers, keys, contents)
-        holdings, self.terms = Holdings(self.vdis, listing), Terms(self.vdis, listing, clock)
-        shares, inheritance = Shares(self.vdis, listing, self.terms, clock), Inheritance(self.vdis, listing)
-        tenants: Tenants = Tenants(
-            self.vdis, self.commands, self.attachments, listing, holdings, self.terms, shares, inheritance,
+        self._listing = Listing(self.vdis, self.headers, data.keys, data.contents)
+        holdings, self.terms = Holdings(self.vdis, self._listing), Terms(self.vdis, self._listing, clock)
+        shares, inheritance = Shares(self.vdis, self._listing, self.terms, clock), Inheritance(self.vdis, self._listing)
+        self._tenants: Tenants = Tenants(
+            self.vdis, self.commands, self.attachments, self._listing, holdings, self.terms, shares, inheritance,
             self.features, clock,
         )  # fmt: skip
         creation = Creation(
-            self.vdis, self.commands, listing, holdings, self.terms, shares, inheritance, contents, services.random,
+            self.vdis, self.commands, self._listing, holdings, self.terms, shares, inheritance, data.contents,
+            self._services.random,
         )  # fmt: skip
-        self.health.sources.append(TenantFacts(self.vdis, listing, self.terms, shares, clock, spawn).facts)
+        self.health.sources.append(TenantFacts(self.vdis, self._listing, self.terms, shares, clock, self._spawn).facts)
         status = Status(self.vdis, self.overview, peers)
-        add(commands.Describe, listing.describe)
-        add(commands.List, listing.page)
-        add(commands.Changes, listing.changes)
+        add(commands.Describe, self._listing.describe)
+        add(commands.List, self._listing.page)
+        add(commands.Changes, self._listing.changes)
         add(commands.Defaults, creation.defaults)
         add(commands.Create, creation.create)
         add(commands.Clone, creation.clone)
@@ -238,41 +304,39 @@ class Control:
         add(commands.Jobs, job_commands.list)
         add(commands.CancelJob, job_commands.cancel)
         add(commands.ResumeJob, job_commands.resume)
-        switch = SchemeSwitch(self.vdis, staging, backend, peers)
-        if staging is not None:
-            add(commands.Stage, staging.stage)
-            add(commands.Staged, staging.lacking)
-            add(commands.StageShard, staging.receive)
+        self._switch = SchemeSwitch(self.vdis, data.staging, self._data.backend, peers)
+        if data.staging is not None:
+            add(commands.Stage, data.staging.stage)
+            add(commands.Staged, data.staging.lacking)
+            add(commands.StageShard, data.staging.receive)
         add(commands.Details, Details(self.vdis, self.censuses, self.space.figures).details)
-        self.channel = LocalChannel(self.commands, services)
+        self.channel = LocalChannel(self.commands, self._services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
+
+    def _make_modules(self) -> None:
+        options, clock = self._options, self._services.clock
         context = Context(
-            services=services, state=state, tables=self.settings, jobs=self.jobs, hosts=surveyor,
-            catalog=NodeCatalog(self.vdis, listing, self.commands, self.volumes.list_vdis, self._orders),
-            placement=NodePlacement(room, switch, self.classes, self.codings, contents),
-            member=NodeMember(self.membership, backend, rows, ask_all, clock),
+            services=self._services, state=self.state, tables=self.settings, jobs=self.jobs, hosts=self._surveyor,
+            catalog=NodeCatalog(self.vdis, self._listing, self.commands, self.volumes.list_vdis, self._orders),
+            placement=NodePlacement(self._room, self._switch, self.classes, self.codings, self._data.contents),
+            member=NodeMember(self.membership, self._data.backend, self._rows, self.health.ask_all, clock),
             _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _features=self.features,
-            _spawn=spawn, _dog=run_dog,
+            _spawn=self._spawn, _dog=options.run_dog,
         )  # fmt: skip
-        self.modules = Modules(modules or {}, context, self.settings, self.commands)
-        self.disks = DiskOperations(backend)
-        self.tracers = Tracers(dispatcher, clock)
-        register_classic(dispatcher, self.vdis, self.locks, self.attributes, self.admin, self.info, self.disks)
-        self._register(dispatcher)
+        self.modules = Modules(options.modules, context, self.settings, self.commands)
 
-        async def own_facts(details: Detail) -> Fields:
-            own = {
-                **self.classes.facts(),
-                "jobs": programs.told() + self.jobs.told(),
-                "job_troubles": self.jobs.troubles(),
-                "removed": removed.names(),
-                "freed": self.vdis.deletions.freed(),
-            }
-            if Detail.HOSTNAMES in details:
-                own["hostnames"] = rows.hostnames()
-            return await self.modules.facts() | own
-
-        self.health.sources.append(own_facts)
+    async def _facts(self, details: Detail) -> Fields:
+        """See ``Health.facts``."""
+        own = {
+            **self.classes.facts(),
+            "jobs": self._programs.told() + self.jobs.told(),
+            "job_troubles": self.jobs.troubles(),
+            "removed": self._removed.names(),
+            "freed": self.vdis.deletions.freed(),
+        }
+        if Detail.HOSTNAMES in details:
+            own["hostnames"] = self._rows.hostnames()
+        return await self.modules.facts() | own
 
     def _orders(self, schedule: Schedule | None = None) -> Orders:
         """See ``Catalog.orders`` and ``Terms.scope_of``."""

@@ -41,7 +41,7 @@ from sheepdog.daemon.compat.classic_clients.inode_coherence import Coherence
 from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
 from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.control import Control
+from sheepdog.daemon.control import Control, ControlOptions, DataPlane
 from sheepdog.daemon.exposure import permitted, sentences
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
@@ -227,15 +227,19 @@ class Sheep:
         inventory = None
         if shards is not None:
             inventory = Inventory(self.state, self.backend, shards, self.recovery.stale, parts.notes, clock, self.spawn)
-        self.control: Control = Control(
-            state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
-            gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
-            auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
-            facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
-            contents=lambda: self._contents, inventory=inventory, hostname=config.hostname, witness=config.witness,
+        data = DataPlane(
+            backend=self.backend, peers=self.peers, objects=self.objects, gateway=self.gateway, schemes=schemes,
+            keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
+            facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
+        )  # fmt: skip
+        options = ControlOptions(
+            auto_vnodes=config.vnodes is None, version=config.version, hostname=config.hostname, witness=config.witness,
             modules=parts.modules, run_dog=parts.run_dog,
         )  # fmt: skip
+        self.control: Control = Control(
+            self.state, parts.driver, self.dispatcher, self, services, self.spawn, data, options
+        )
         membership, settings = self.control.membership, self.control.settings
         settings.follow(
             REMOVED, lambda _: nodes_removed(self.recovery, self.state, map(os.fsdecode, settings.of(REMOVED)))

@@ -17,7 +17,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, Usage
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.disk_list import with_disks
-from sheepdog.daemon.control import Control
+from sheepdog.daemon.control import Control, ControlOptions, DataPlane
 from sheepdog.daemon.interfaces import RecoveryStatus
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.state import SheepState
@@ -417,21 +417,20 @@ class Sheep:
         self.scope = anyio.CancelScope()
         self.ended = anyio.Event()
         self.drained = []
+        schemes = Schemes({"copies": CopiesFactory(), **{name: AnyCode() for name in coders}}, self.state.codings)
+        modules = dict.fromkeys(OUR_MODULES, lambda context: None)  # their rows may be set, and nothing acts on them
+        data = DataPlane(
+            backend=self.backend, peers=self, objects=world.space, gateway=self, schemes=schemes, keys=VolumeKeys(None)
+        )
         self.control = Control(
             state=self.state,
             driver=world.hub.driver(),
-            backend=self.backend,
-            peers=self,
-            objects=world.space,
-            gateway=self,
-            keys=VolumeKeys(None),
             dispatcher=self.dispatch,
             lifecycle=self,
             services=Services(Clock(), random.Random(node.id.port), InlineExecutor(), TcpTransport()),
             spawn=lambda function, *args: world.tasks.start_soon(function, *args),
-            auto_vnodes=auto,
-            modules=dict.fromkeys(OUR_MODULES, lambda context: None),  # their rows may be set, and nothing acts on them
-            schemes=Schemes({"copies": CopiesFactory(), **{name: AnyCode() for name in coders}}, self.state.codings),
+            data=data,
+            options=ControlOptions(auto_vnodes=auto, modules=modules),
         )
 
     async def run(self):
