@@ -130,7 +130,7 @@ def test_outages_in_the_middle_of_changes(monkeypatch, seed):
 
 def acknowledge_at_once(monkeypatch):
     async def wait(barrier, **_):
-        await barrier._membership.metadata.settle()
+        await barrier._membership.metadata.ensure_stored()
         return True
 
     monkeypatch.setattr(Barrier, "wait", wait)

@@ -329,7 +329,7 @@ class Control:
         """See ``Health.facts``."""
         own = {
             **self.classes.facts(),
-            "jobs": self._programs.told() + self.jobs.told(),
+            "jobs": self._programs.listed() + self.jobs.listed(),
             "job_troubles": self.jobs.troubles(),
             "removed": self._removed.names(),
             "freed": self.vdis.deletions.freed(),

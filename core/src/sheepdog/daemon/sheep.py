@@ -494,7 +494,7 @@ class Sheep:
                 await self._drain()
                 with anyio.move_on_after(DRAIN_S):
                     await self.control.known_volumes.save()
-                    await self.control.settings.settle()
+                    await self.control.settings.ensure_stored()
                 await self.directories.generations.finish()
                 # Requests that still wait fail with the other tasks. The front ends must know by then that the node
                 # stops, or they would pass those errors on to the guests.

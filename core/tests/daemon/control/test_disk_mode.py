@@ -190,7 +190,7 @@ def test_messages():
     transfer = Transfer(
         position=1, status=ClusterStatus.OK, ctime=1, epoch=2, flags=ClusterFlag.DISK_MODE, copies=1, copy_policy=0,
         block_size_shift=22, store="plain", recovery_disabled=False, epoch_nodes=nodes, epoch_time=3,
-        before_nodes=nodes[:1], lifted=True, members=(Member(nodes[2], greeting, admitted=True),),
+        before_nodes=nodes[:1], advanced=True, members=(Member(nodes[2], greeting, admitted=True),),
         vdis=state.vdis.picture(), claims=[], extras={},
     )  # fmt: skip
     read = Transfer.unpack(transfer.pack())

@@ -64,7 +64,8 @@ def test_transfer_round_trip(known):
     transfer = Transfer(
         position=7, status=ClusterStatus.OK, ctime=1, epoch=2, flags=ClusterFlag(4), copies=3, copy_policy=0,
         block_size_shift=22, store="plain", recovery_disabled=True, epoch_nodes=NODES, epoch_time=8,
-        before_nodes=NODES[:2], lifted=True, members=members, vdis=table.picture(), claims=[], extras={"half_done": []},
+        before_nodes=NODES[:2], advanced=True, members=members, vdis=table.picture(), claims=[],
+        extras={"half_done": []},
     )  # fmt: skip
     read = Transfer.unpack(transfer.pack())
     restored = VdiTable.restored(read.vdis)
@@ -72,7 +73,7 @@ def test_transfer_round_trip(known):
     assert restored.in_use == table.in_use
     assert restored.deleted == table.deleted
     assert read.members == members
-    assert (read.position, read.epoch_nodes, read.before_nodes, read.lifted) == (7, NODES, NODES[:2], True)
+    assert (read.position, read.epoch_nodes, read.before_nodes, read.advanced) == (7, NODES, NODES[:2], True)
 
 
 @settings(max_examples=150, deadline=None)

@@ -34,7 +34,7 @@ from sheepdog.modules import (
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_S = 1.0
 AGAIN_LOOKS = 30  # polls between two recoveries, while some shards cannot be moved
 
 
@@ -168,7 +168,7 @@ class DiskDrains(Kind):
                 idle_looks += 1
                 if idle_looks % AGAIN_LOOKS == 0:
                     self._member.recover()
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
         return False
 
 

@@ -39,7 +39,7 @@ from sheepdog.modules import (
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
-LOOK_S = 0.5
+POLL_S = 0.5
 ANNOUNCE_S = 30.0
 
 
@@ -122,7 +122,7 @@ class HostDrains(Kind):
             return Outcome(DONE) if self.find(work.id) else None
         if node is not None and node.drain_zones and any(one.id == node.id for one in ring.storage):
             raise unsafe("too few other zones are left")
-        await anyio.sleep(LOOK_S)
+        await anyio.sleep(POLL_S)
         return None
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:

@@ -29,7 +29,7 @@ from sheepdog.modules import (
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class HostMaintenance:
 
     async def _watch(self) -> None:
         while self._entries:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
             now_s = self._clock.monotonic()
             expired = [
                 Change(subjects.MAINTENANCE, name, None, entry.version)  # not if an operator has just extended it

@@ -83,7 +83,7 @@ class Schedules(Kind):
         self._run_dog = context.run_dog
         self._schedules: dict[Key, Schedule] | None = None  # as last loaded from the settings
         self._due: dict[Key, float] = {}  # when each is due next
-        self._looked = 0.0
+        self._polled = 0.0
         self._edits = 0  # of schedules, counted to notice one during a wait
         self._runs: dict[str, tuple[Work, Step]] = {}  # that are due, by id
         self._running: set[str] = set()
@@ -131,12 +131,12 @@ class Schedules(Kind):
             return
         now = self._clock.time()
         schedules, edits = self._schedules, self._edits
-        if schedules is None or now < self._looked:  # after the clock was set back, what is due lies too far ahead
-            schedules = await self._learn(now)
+        if schedules is None or now < self._polled:  # after the clock was set back, what is due lies too far ahead
+            schedules = await self._load(now)
             if edits != self._edits:
                 return
             self._schedules = schedules
-        self._looked = now
+        self._polled = now
         snapshots: list[bytes] = []
         for key in [key for key, when in self._due.items() if when <= now]:
             schedule = schedules[key]
@@ -175,7 +175,7 @@ class Schedules(Kind):
         ended = self._jobs.records.ended(self.name, work, Outcome(CANCELLED, BY_OPERATOR))
         await self._settings.change_even_if_full([ended])
 
-    async def _learn(self, now: float) -> dict[Key, Schedule]:
+    async def _load(self, now: float) -> dict[Key, Schedule]:
         """Loads all schedules, and computes from their last runs when each is due next."""
         schedules: dict[Key, Schedule] = {}
         self._due = {}
@@ -228,7 +228,7 @@ class Schedules(Kind):
     async def _all_snapshots(
         self, names: Sequence[bytes], schedules: Mapping[Key, Schedule], now: float, edits: int, progress: Progress
     ) -> Outcome | None:
-        def going_on() -> bool:
+        def continues() -> bool:
             return self._leads() and not progress.cancelled
 
         for suffix in ("", TENANT_SUFFIX) if edits == self._edits else ():  # the operator's come first
@@ -238,7 +238,7 @@ class Schedules(Kind):
                 if subject == subjects.SCHEDULE and bool(schedule.tenant) == bool(suffix)
             }
             if due := [name for name in names if name in plans]:
-                await self._snapshots(due, plans, now, suffix, going_on, lambda: edits == self._edits and going_on())
+                await self._snapshots(due, plans, now, suffix, continues, lambda: edits == self._edits and continues())
         if progress.cancelled:
             for key in [
                 (subjects.SCHEDULE, name) for name in names if self._due.get((subjects.SCHEDULE, name), now) <= now
@@ -255,7 +255,7 @@ class Schedules(Kind):
         plans: Mapping[bytes, Schedule],
         now: float,
         suffix: str,
-        going_on: Callable[[], bool],
+        continues: Callable[[], bool],
         valid: Callable[[], bool],
     ) -> None:
         """
@@ -300,7 +300,7 @@ class Schedules(Kind):
             size = TOGETHER_MAX if schedule.together else 1
             for start in range(0, len(meant), size):
                 group = meant[start : start + size]
-                if not going_on():
+                if not continues():
                     return
                 if all(_is_idle(volumes[one], listed, suffix) for one in group):
                     continue  # each snapshot uses one of 16 million vids, permanently unless they are recycled

@@ -70,7 +70,7 @@ class Trash(Kind):
         self._expired: list[Trashed] = []
         context.jobs.add(self)
         context.catalog.before_deletion(self.take)
-        context.catalog.before_lookup(subjects.TRASHING, self._settle)
+        context.catalog.before_lookup(subjects.TRASHING, self._finish_interrupted)
         context.add_command(commands.TrashRetention, self.set_retention)
         context.add_command(commands.Restore, self.restore)
         context.add_command(commands.Purge, self.purge)
@@ -156,7 +156,7 @@ class Trash(Kind):
     async def _end_intent(self, name: bytes) -> None:
         await self._settings.change_even_if_full([Change(subjects.TRASHING, name, None)])
 
-    async def _settle(self, lock: HeldLock) -> None:
+    async def _finish_interrupted(self, lock: HeldLock) -> None:
         for name, intent in list(self._settings.of(subjects.TRASHING).items()):
             entry = Trashed.unpack(self._settings.text(subjects.TRASHED, (intent.text or "").encode()))
             try:

@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 STEPS = ("accept", "use", "retire")
 CERTIFICATES_KEPT = 8  # of one host: a renewal leaves the former certificate valid
-LOOK_S = 60.0  # how soon the cluster learns of a renewed certificate, and a failed write is tried again
+POLL_S = 60.0  # how soon the cluster learns of a renewed certificate, and a failed write is tried again
 CHANGES_MAX = 100  # in one broadcast
 NEEDS_TLS = (
     "local access by socket requires TLS without plain=anywhere, because only a certificate identifies a TCP client"
@@ -148,7 +148,7 @@ class Access:
                 await self._publish()
             except SheepdogError as error:
                 logger.info("revocations and certificates are not recorded yet: %s", error)
-            with anyio.move_on_after(LOOK_S):
+            with anyio.move_on_after(POLL_S):
                 await self._changed.wait()
 
     async def _save(self) -> None:

@@ -230,7 +230,7 @@ class Admin:
         if self._membership.metadata.is_awaited():
             raise RequestError("the members are still exchanging their metadata; try again", result=Result.AGAIN)
         logger.warning("recovery is forced: members of epoch=%d may be missing", self._state.epoch)
-        await self._membership.lift()
+        await self._membership.begin_epoch()
 
     async def enable_recover(self, request: Request) -> Response:
         return await self._change(SET_RECOVERY, disabled=False)

@@ -109,8 +109,8 @@ class VolumeHeaders:
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
             copies = (state.vdis.scheme_of(vid) or (0,))[0] or state.copies
-            for holder in state.vdis.placing.nodes_of(state.ring, inode_oid(vid), copies)[:1]:
-                found.setdefault(holder.id, []).append(vid)
+            for primary in state.vdis.placing.nodes_of(state.ring, inode_oid(vid), copies)[:1]:
+                found.setdefault(primary.id, []).append(vid)
         return found
 
     async def _here(self, vids: Sequence[int]) -> list[bytes]:

@@ -50,7 +50,7 @@ def unpack_load(packed: list[Any]) -> Load:
 
 
 @dataclass(slots=True)
-class _Look:
+class _DiskQuery:
     """A running query of the disks."""
 
     ended: anyio.Event = field(default_factory=anyio.Event)
@@ -75,29 +75,29 @@ class Health:
     sources: list[Source]
 
     def __post_init__(self) -> None:
-        self._looking: _Look | None = None
+        self._query: _DiskQuery | None = None
 
     async def _disks(self) -> Sequence[DiskInfo]:
         """The state of the disks.
 
         Concurrent callers share one query, so a hanging disk holds only one worker thread.
         """
-        look, store = self._looking, self._backend.store
+        query, store = self._query, self._backend.store
         if store is None:
             return ()
-        if look is None:
-            look = self._looking = _Look()
-            self._backend.executor.submit(store.disks, self._looked)
-        await look.ended.wait()
-        if look.error is not None:
-            raise look.error
-        return look.disks
+        if query is None:
+            query = self._query = _DiskQuery()
+            self._backend.executor.submit(store.disks, self._query_ended)
+        await query.ended.wait()
+        if query.error is not None:
+            raise query.error
+        return query.disks
 
-    def _looked(self, error: Exception | None, disks: Sequence[DiskInfo] | None) -> None:
-        look, self._looking = self._looking, None
-        assert look is not None, "a look that nobody began"
-        look.error, look.disks = error, disks or ()
-        look.ended.set()
+    def _query_ended(self, error: Exception | None, disks: Sequence[DiskInfo] | None) -> None:
+        query, self._query = self._query, None
+        assert query is not None, "a query has ended that was not started"
+        query.error, query.disks = error, disks or ()
+        query.ended.set()
 
     async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:
         """What each of the nodes says about its health, in their order."""
@@ -135,7 +135,7 @@ class Health:
         last epoch for whom the cluster waits; ``recovery``: ``active``, ``unfinished``, ``disabled``, ``finished`` and
         ``total`` objects, ``object_bytes`` of the largest; ``disks``: path -> (size, free); ``failed``: path -> why
         the disk was taken out; ``driver``: what the cluster driver says of itself; ``codings``: policy byte -> the
-        redundancy plugin that it belongs to in this cluster; ``jobs`` and ``job_troubles``: as ``Runner.told`` and
+        redundancy plugin that it belongs to in this cluster; ``jobs`` and ``job_troubles``: as ``Runner.listed`` and
         ``troubles``; ``freed``: how many objects of deleted volumes are freed here, of how many; ``limited``: volumes
         whose limits have delayed requests -> requests that wait, that waited, and for how many seconds together;
         ``removed``: a list of nodes; ``findings`` and more keys: what the modules say; ``certificate``, where the

@@ -64,7 +64,7 @@ class Measuring:
         self._loads = self._stats.loads = Loads(self._clock.monotonic, lambda _: b"")  # for the pace of recovery
         self._watching = False
         self._delay = Times()
-        self._looked: anyio.Event | None = None  # set when the running query has ended
+        self._query_ended: anyio.Event | None = None  # set when the running query has ended
         self._disks: Sequence[DiskUse] = ()
         self._driver: Mapping[str, Any] = {}
         self._short = 0
@@ -73,11 +73,11 @@ class Measuring:
     async def measure(self) -> Measurements:
         """See ``contracts.measurements.Measure``."""
         self._begin()
-        if self._looked is None:
-            self._looked = anyio.Event()
-            self._spawn(self._look, self._looked)
+        if self._query_ended is None:
+            self._query_ended = anyio.Event()
+            self._spawn(self._query, self._query_ended)
         with anyio.move_on_after(PATIENCE_S) as patience:
-            await self._looked.wait()
+            await self._query_ended.wait()
         return self._now(stale=patience.cancelled_caught)
 
     def loads(self) -> dict[str, Load]:
@@ -134,7 +134,7 @@ class Measuring:
 
     # ---- slow queries
 
-    async def _look(self, looked: anyio.Event) -> None:
+    async def _query(self, ended: anyio.Event) -> None:
         try:
             needs, zones = await zones_needed(self._state.vdis), _zones(self._state)
             self._short = sum(count for copies, count in needs.items() if copies > zones > 0)
@@ -149,8 +149,8 @@ class Measuring:
         except Exception as error:  # the last values stay; the failure is reported elsewhere
             logger.debug("the disks or the cluster driver do not report their state", exc_info=error)
         finally:
-            self._looked = None
-            looked.set()
+            self._query_ended = None
+            ended.set()
 
     async def _times(self, subject: str) -> dict[str, float]:
         found = {}

@@ -95,7 +95,7 @@ class ClusterOverview(Overview):
     _censuses: Censuses
 
     def __post_init__(self) -> None:
-        self._looking = anyio.Lock()
+        self._collecting = anyio.Lock()
         self._listing = anyio.Lock()
         self._last = ClusterState()
         self._jobs: dict[str, JobProgress] = {}
@@ -106,9 +106,9 @@ class ClusterOverview(Overview):
         self._left: tuple[int, dict[str, int]] = (0, {})
 
     async def look(self) -> ClusterState:
-        async with self._looking:
+        async with self._collecting:
             if self._clock.monotonic() - self._asked >= FRESH_S or self._last.epoch != self._state.epoch:
-                self._last = await self._look()
+                self._last = await self._collect()
                 self._asked = self._clock.monotonic()
             return self._last
 
@@ -154,7 +154,7 @@ class ClusterOverview(Overview):
         nodes = (member.node for member in self._membership.members())
         return sorted(nodes, key=lambda node: (node.id.address, node.id.port)) or [self._state.me]
 
-    async def _look(self) -> ClusterState:
+    async def _collect(self) -> ClusterState:
         state, epoch = self._state, self._state.epoch  # the answers may be older than a later epoch
         nodes = self._nodes()
         members, facts = await self._ask(nodes)

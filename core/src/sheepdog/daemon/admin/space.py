@@ -207,12 +207,12 @@ class Space:
             return {}
         # The shards of an object are in different zones, so one is listed unless that many zones are silent.
         silent = len({node.zone for node, body in lists.items() if body is None})
-        strips = {}
+        shards = {}
         for vid, header in headers.items():
             copies, policy, _ = self._state.vdis.scheme_of(vid) or (header.nr_copies, header.copy_policy, 0)
             if silent < min(copies, ring.zones):
-                strips[vid] = data_strips(policy)
-        return await self._backend.executor.run(partial(_count, roots, headers, steps, listed, strips))
+                shards[vid] = data_strips(policy)
+        return await self._backend.executor.run(partial(_count, roots, headers, steps, listed, shards))
 
     async def _read_maps(self, roots: Mapping[int, int]) -> tuple[dict[int, InodeHeader], dict[int, Step]]:
         """The headers of the volumes that can be read, and the steps of those with flat maps.
@@ -293,9 +293,9 @@ def _count(
     headers: Mapping[int, InodeHeader],
     steps: Mapping[int, Step],
     lists: list[Buffer],
-    strips: Mapping[int, int],
+    shards: Mapping[int, int],
 ) -> dict[int, VolumeSpace]:
-    """Computes the figures. ``strips`` has the number of data shards of each volume whose objects are all listed."""
+    """Computes the figures. ``shards`` has the number of data shards of each volume whose objects are all listed."""
     sizes = ShardSizes(lists)
     members = Counter(roots.values())
     # A hypervolume's map is not read, so it can be counted only if it has no snapshots and is no clone.
@@ -304,13 +304,13 @@ def _count(
     unread = {root for vid, root in roots.items() if vid not in headers}  # such a map may name any object of its family
     figures = {}
     for vid, (used, exclusive) in totals.items():
-        if vid in strips:
+        if vid in shards:
             header = headers[vid]
             figures[vid] = VolumeSpace(
                 decode_name(header.name),
                 header.snap_id if header.is_snapshot else 0,
-                used * strips[vid],
-                None if roots[vid] in unread else exclusive * strips[vid],
+                used * shards[vid],
+                None if roots[vid] in unread else exclusive * shards[vid],
             )
     return figures
 

@@ -95,7 +95,7 @@ class Commands:
         self.renames = renames
         self._unmapped = unmapped
         self._keys = keys
-        self.keepers: list[Callable[[ClusterLock, LookupResult], Awaitable[bool]]] = []
+        self.before_deletion: list[Callable[[ClusterLock, LookupResult], Awaitable[bool]]] = []
         """See ``Catalog.before_deletion``."""
         self._gate = gate
         self._known: dict[str, tuple[type[Command], Handler]] = {}
@@ -171,7 +171,7 @@ class Commands:
             expect_vid(how.vid, vid)
             if not how.force:
                 await self._vdis.users.refuse(vid)
-            for keep in self.keepers if how.trash else ():
+            for keep in self.before_deletion if how.trash else ():
                 if await keep(lock, found):
                     return 0
             incomplete = not (which.tag or which.snap_id) and which.name in self._vdis.settings.of(INCOMPLETE)

@@ -51,7 +51,7 @@ SEARCHED = "vdi.searched"  # the inodes of deleted volumes have been searched
 SEARCH = Work("free-search", "search for interrupted deletions")
 _ID = re.compile(r"free-([0-9a-f]{1,6})")
 ATTEMPTS_MAX = 5  # to read an inode that no member has now
-LOOK_S = 0.2
+POLL_S = 0.2
 
 
 def to_delete(found: LookupResult) -> int:
@@ -161,7 +161,7 @@ class Deletions(Kind):
 
     async def finished(self, vid: int, *, or_postponed: bool = False) -> None:
         """Waits until the deleted volume's objects are freed, or this sheep stops serving."""
-        while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):
+        while self._state.status is ClusterStatus.OK and not await self.wait(vid, POLL_S):
             if or_postponed and self.is_postponed(vid):
                 return
 

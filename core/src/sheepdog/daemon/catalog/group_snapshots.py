@@ -120,7 +120,7 @@ class GroupSnapshots:
         except SheepdogError:
             for vid in group:
                 if vid in vdis.half_done.known:
-                    await vdis.half_done.take_back(lock, vid)
+                    await vdis.half_done.roll_back(lock, vid)
             raise
         # A failure from here on leaves them unfinished. The next operation under the lock completes them.
         await _each(twins, end)

@@ -49,9 +49,9 @@ class Lookups:
         self.settings = settings
         self.half_done = half_done
         self.snapshot_names = SnapshotNames()
-        self.settlers: dict[str, Callable[[ClusterLock], Awaitable[None]]] = {}
+        self.finishers: dict[str, Callable[[ClusterLock], Awaitable[None]]] = {}
         """The subject of settings that record an intent -> what finishes the operations that they name."""
-        self._settling = False
+        self._finishing = False
 
     async def header(self, vid: int) -> InodeHeader:
         """The header of a volume that is complete; one without a name for a deleted volume.
@@ -108,14 +108,14 @@ class Lookups:
 
         :param without: as if the volume of this number were deleted.
         """
-        await self.half_done.settle(lock)
-        for subject, settle in self.settlers.items():
-            if self.settings.of(subject) and not self._settling:
-                self._settling = True
+        await self.half_done.resolve(lock)
+        for subject, finish in self.finishers.items():
+            if self.settings.of(subject) and not self._finishing:
+                self._finishing = True
                 try:
-                    await settle(lock)
+                    await finish(lock)
                 finally:
-                    self._settling = False
+                    self._finishing = False
         while True:
             try:
                 return await self._lookup(name, tag, snap_id, without)
@@ -124,7 +124,7 @@ class Lookups:
 
     def _in_between(self) -> bool:
         """Whether an unfinished operation may be about to change what a name means."""
-        return bool(self.half_done.known) or any(map(self.settings.of, self.settlers))
+        return bool(self.half_done.known) or any(map(self.settings.of, self.finishers))
 
     async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
         """The volume or snapshot meant, by an optimistic lookup.

@@ -121,7 +121,7 @@ class MapLeases:
         queue = self._queues.setdefault(vid, [])
         if lessee not in queue and (not queue or messages.integer(fields, "wait")):
             queue.append(lessee)
-        self._look(vid)
+        self._serve_queue(vid)
         return queue[0] == lessee
 
     async def _apply_given(self, fields: Fields, sender: NodeId) -> None:
@@ -132,7 +132,7 @@ class MapLeases:
         queue = self._queues.get(vid, [])
         if lessee in queue:
             queue.remove(lessee)
-            self._look(vid)
+            self._serve_queue(vid)
 
     def _member_left(self, node: NodeId) -> None:
         for vid in list(self._queues):
@@ -144,7 +144,7 @@ class MapLeases:
         queue = self._queues.pop(vid, None)
         if queue:
             self._queues[heir] = queue
-            self._look(heir)
+            self._serve_queue(heir)
         self._forget(vid)
 
     def deleted(self, vid: int) -> None:
@@ -152,7 +152,7 @@ class MapLeases:
         self._queues.pop(vid, None)
         self._forget(vid)
 
-    def _look(self, vid: int) -> None:
+    def _serve_queue(self, vid: int) -> None:
         """Takes the lease if a local party is first in the queue, and tells that party if others wait."""
         queue = self._queues[vid]
         if not queue:

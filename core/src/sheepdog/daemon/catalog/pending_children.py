@@ -78,10 +78,10 @@ class PendingChildren:
 
     # ---- under the lock
 
-    async def settle(self, lock: ClusterLock) -> None:
+    async def resolve(self, lock: ClusterLock) -> None:
         """Resolves all unfinished children. The caller holds the cluster-wide lock."""
         for group in sorted(set(self._groups.values())):
-            await self._settle_group(lock, [vid for vid in group if vid in self.known])
+            await self._resolve_group(lock, [vid for vid in group if vid in self.known])
         for vid, (base, retired) in sorted(self.known.items()):
             try:
                 _, pending = await read_pending(self._objects, vid)
@@ -94,7 +94,7 @@ class PendingChildren:
             else:
                 await self.complete(lock, vid, pending)
 
-    async def _settle_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
+    async def _resolve_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
         """Rolls the whole group back if an inode is missing, because none of it can have been completed then."""
         for vid in group:
             try:
@@ -104,7 +104,7 @@ class PendingChildren:
                     "a group snapshot of %d volumes did not start on all of them, rolling it back", len(group)
                 )
                 for other in group:
-                    await self.take_back(lock, other)
+                    await self.roll_back(lock, other)
                 return
 
     async def complete(self, lock: ClusterLock, vid: int, pending: PendingChild) -> None:
@@ -151,7 +151,7 @@ class PendingChildren:
         writable = bool(retired) and not (await read_pending(self._objects, retired))[0].is_snapshot
         await lock.change(UNDONE, vid=vid, retired=retired if writable else 0)
 
-    async def take_back(self, lock: ClusterLock, vid: int) -> None:
+    async def roll_back(self, lock: ClusterLock, vid: int) -> None:
         """As ``undo``, for a child that may already have an inode to which nothing refers."""
         with suppress(ObjectNotFound):
             await self._objects.remove(inode_oid(vid))
@@ -172,14 +172,14 @@ class PendingChildren:
 
     def _member_left(self, node: NodeId) -> None:
         if self.known and self._membership.oldest:
-            self._spawn(self._settle_soon)
+            self._spawn(self._resolve_soon)
 
-    async def _settle_soon(self) -> None:
+    async def _resolve_soon(self) -> None:
         """Guests wait for the outcome, so a member that was slow to answer is asked again."""
         while self.known and self._membership.admitted:
             try:
                 async with self._sequencer.exclusive() as lock:
-                    return await self.settle(lock)
+                    return await self.resolve(lock)
             except SheepdogError as error:
                 logger.warning("a partly created volume cannot be completed or rolled back yet: %s", error)
                 if not isinstance(error, ClusterUnavailable):

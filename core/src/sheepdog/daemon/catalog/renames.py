@@ -49,7 +49,7 @@ class Renames:
         vdis.sequencer.register(RENAME, self._apply)
         vdis.settings.record_after(RENAME)
         vdis.settings.follow(RENAMED, self._strayed)
-        vdis.settlers[RENAMING] = self._settle
+        vdis.finishers[RENAMING] = self._finish_interrupted
 
     async def rename(self, name: bytes, target: bytes, vid: int = 0) -> None:
         """Renames the volume and its snapshots to ``target``.
@@ -94,7 +94,7 @@ class Renames:
     def _called(self, name: bytes) -> list[int]:
         return [known.vid for known in self._state.vdis.named(name)]
 
-    async def _settle(self, lock: ClusterLock) -> None:
+    async def _finish_interrupted(self, lock: ClusterLock) -> None:
         """Finishes the renames of sheep that died."""
         for name, setting in list(self._vdis.settings.of(RENAMING).items()):
             try:

@@ -156,8 +156,8 @@ class Absence:
         copies = (self._state.vdis.scheme_of(vid) or (0,))[0] or self._state.copies
         present = {node.id for node in self._state.members}
         for ring in rings:
-            holders = self._state.vdis.placing.nodes_of(ring, inode_oid(vid), copies)
-            away = tuple(node.id.text for node in holders if node.id not in present)
+            replica_nodes = self._state.vdis.placing.nodes_of(ring, inode_oid(vid), copies)
+            away = tuple(node.id.text for node in replica_nodes if node.id not in present)
             if away:
                 return away
         return ()

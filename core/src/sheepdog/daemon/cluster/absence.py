@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 ASKED_MAX = 8  # members of the newest epoch that we know: enough for one of them to answer
 ANSWER_S = 2.0
 NOTICED_S = 1.0  # beyond the time in which a cluster driver notices a death
-LOOK_S = 0.1
+POLL_S = 0.1
 MANY_OBJECTS = 1000
 
 
@@ -74,7 +74,7 @@ class Absence:
                 return ring is not None and all(node.id != self._state.me.id for node in ring.nodes)
             if self._clock.monotonic() > end or not await self._holds_many():
                 return False
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
 
     async def _newest(self, members: Sequence[NodeId]) -> tuple[int, list[NodeId]]:
         """The newest epoch in which the cluster runs, and the nodes that report it; 0 if none does."""

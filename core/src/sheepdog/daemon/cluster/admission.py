@@ -128,7 +128,7 @@ class MetadataKeeper:
     async def store(self) -> None:
         """Stores this sheep's copy, or logs why it cannot."""
 
-    async def settle(self) -> None:
+    async def ensure_stored(self) -> None:
         """As ``store``, if a change is acknowledged only when all members have stored it."""
 
 
@@ -220,7 +220,7 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
 class Transfer(ClusterFacts):
     """The replicated state as one member had it right after a joiner was accepted.
 
-    The sender drops what belongs to features that it does not know. If the epoch was lifted, ``classes`` are those of
+    The sender drops what belongs to features that it does not know. If the epoch is new, ``classes`` are those of
     the epoch before too.
     """
 
@@ -228,7 +228,7 @@ class Transfer(ClusterFacts):
     status: ClusterStatus
     epoch_nodes: tuple[Node, ...]  # members of ``epoch`` as logged
     before_nodes: tuple[Node, ...]  # members of the newest epoch before the joiner was accepted
-    lifted: bool  # its acceptance began ``epoch``
+    advanced: bool  # its acceptance began ``epoch``
     members: tuple[Member, ...]
     vdis: VdiPicture
     claims: Any
@@ -252,7 +252,7 @@ class Transfer(ClusterFacts):
                 "status": int(self.status),
                 "nodes": messages.pack_records(self.epoch_nodes),
                 "before": messages.pack_records(self.before_nodes),
-                "lifted": self.lifted,
+                "lifted": self.advanced,
                 "members": [
                     {
                         "node": member.node.pack(),
@@ -312,7 +312,7 @@ class Transfer(ClusterFacts):
             status=status,
             epoch_nodes=messages.unpack_records(fields, "nodes"),
             before_nodes=messages.unpack_records(fields, "before"),
-            lifted=bool(integer(fields, "lifted")),
+            advanced=bool(integer(fields, "lifted")),
             members=tuple(members),
             vdis=vdis,
             claims=fields.get("claims", []),

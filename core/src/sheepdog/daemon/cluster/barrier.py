@@ -73,7 +73,7 @@ class Barrier:
         async with anyio.create_task_group() as tasks:
             for node in self._membership.other_members():
                 tasks.start_soon(self._wait_for, node, position, drain_vid, silent)
-            await self._membership.metadata.settle()
+            await self._membership.metadata.ensure_stored()
             result = await here(self._gateway.drain)
         result = result or await here(self._gateway.flush)
         if not self._membership.admitted:
@@ -119,7 +119,7 @@ class Barrier:
         """BARRIER: SUCCESS once this sheep has reached that position, or AGAIN after a while."""
         with anyio.move_on_after(WAIT_S):
             await self._membership.reached(request.oid)
-            await self._membership.metadata.settle()
+            await self._membership.metadata.ensure_stored()
             if not request.cow_oid or not await self._gateway.drain(request.cow_oid):
                 return Response(Result.SUCCESS)
         return Response(Result.AGAIN)

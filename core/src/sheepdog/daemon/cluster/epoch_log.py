@@ -137,13 +137,13 @@ class EpochLog:
             return greeting.epoch_time > self.time(epoch)
         return epoch_after(greeting.epoch, epoch)
 
-    async def catch_up(self, before: tuple[Node, ...], epoch: int, *, lifted: bool, gateway: bool) -> None:
+    async def catch_up(self, before: tuple[Node, ...], epoch: int, *, advanced: bool, gateway: bool) -> None:
         """Aligns the directory with the running cluster: marks outdated shards stale, or erases another cluster's.
 
         :param before: the members of the epoch whose data is valid.
-        :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
+        :param epoch: the newest epoch of the cluster; with ``advanced`` it is the one after that of ``before``.
         """
-        state, backend, valid = self._state, self._backend, epoch - lifted
+        state, backend, valid = self._state, self._backend, epoch - advanced
         if self.own_ctime == state.ctime:
             if self.own_epoch and all(node.id != state.me.id for node in before):
                 ours = await self.read(valid) if self.own_epoch >= valid > 1 else None

@@ -122,12 +122,12 @@ class Epochs(SessionKeeper):
         last = {node.id: (node.shares, node.drain_zones) for node in self.epoch_nodes}
         if running:
             if changed or present != last:
-                await self.lift()
+                await self.begin_epoch()
             else:
                 self._install_ring()
         elif last.keys() <= present.keys() and not self.metadata.is_awaited():
             if present != last:
-                await self.lift()
+                await self.begin_epoch()
             else:
                 await self._resume()
         else:
@@ -142,7 +142,7 @@ class Epochs(SessionKeeper):
     def _install_ring(self) -> None:
         self.state.install(members=self._nodes(), ring=self._ring())
 
-    async def lift(self, change: Callable[[], None] = lambda: None) -> None:
+    async def begin_epoch(self, change: Callable[[], None] = lambda: None) -> None:
         """Begins a new epoch of the present members, and starts the recovery from the previous one.
 
         :param change: changes the state in the same instant as the epoch.
@@ -205,21 +205,21 @@ class Epochs(SessionKeeper):
         await self._record_epoch(1)
         state.install(status=ClusterStatus.OK, epoch=1, members=self._nodes(), ring=ring)
 
-    async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, lifted: bool = False) -> None:
+    async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, advanced: bool = False) -> None:
         """Prepares this sheep's disks for the running cluster, once per membership.
 
         :param before: the members of the epoch whose data is valid.
-        :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
+        :param epoch: the newest epoch of the cluster; with ``advanced`` it is the one after that of ``before``.
         :raises JoinRefused: the directory of this sheep must not be used.
         :raises ConfigError: it cannot store what its next start has to know.
         """
         if self._serving:
             return
         try:
-            if reason := await self.guard.prepare(before, epoch - lifted):
+            if reason := await self.guard.prepare(before, epoch - advanced):
                 raise JoinRefused(reason)
-            await self.log.catch_up(before, epoch, lifted=lifted, gateway=self.gateway)
-            await self._backend.recovery.note_retired(epoch - lifted)
+            await self.log.catch_up(before, epoch, advanced=advanced, gateway=self.gateway)
+            await self._backend.recovery.note_retired(epoch - advanced)
             await self.guard.serving()
         except (JoinRefused, ConfigError) as error:
             self._refusal = str(error)  # ends the session also where the error is caught

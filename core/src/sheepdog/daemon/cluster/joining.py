@@ -105,11 +105,11 @@ class Joining(Epochs):
             reason = reason or objection(joiner)
         doubts = self._speaks & messages.TLS or self.guard.is_suspect(joiner)
         if reason is None and doubts and node != self.state.me.id and self._tasks is not None:
-            self._tasks.start_soon(self._look_at, joiner)
+            self._tasks.start_soon(self._check_joiner, joiner)
         else:
             self._judge(node, nonce, reason)
 
-    async def _look_at(self, joiner: Member) -> None:
+    async def _check_joiner(self, joiner: Member) -> None:
         """Checks the joiner's certificate and directory, and judges it. An untrusted node must not get any data."""
         node, nonce = joiner.node.id, joiner.greeting.nonce
         reason = await distrusted(self._transport, node) if self._speaks & messages.TLS else None
@@ -156,7 +156,7 @@ class Joining(Epochs):
         elif member is not None and self.admitted:
             before, epoch = self.epoch_nodes, self.state.epoch
             await self._admit(member)
-            self.frozen.keep(member.greeting.nonce, self._transfer(before, lifted=self.state.epoch != epoch).pack)
+            self.frozen.keep(member.greeting.nonce, self._transfer(before, advanced=self.state.epoch != epoch).pack)
         self._decide()
 
     # ---- the state of a new member
@@ -250,15 +250,15 @@ class Joining(Epochs):
             restore(transfer.extras.get(name))
         state.vdis.drop_strangers({member.node.id for member in self.members()})
         if transfer.status is ClusterStatus.OK:
-            await self._start_serving(transfer.before_nodes, transfer.epoch, lifted=transfer.lifted)
-            await self.metadata.settle()
+            await self._start_serving(transfer.before_nodes, transfer.epoch, advanced=transfer.advanced)
+            await self.metadata.ensure_stored()
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
             await self._record_epoch(transfer.epoch)
         ring = self._ring()
         state.install(status=transfer.status, epoch=transfer.epoch, members=self._nodes(), ring=ring)
         if transfer.status is ClusterStatus.OK:
-            if transfer.lifted:
+            if transfer.advanced:
                 self._backend.recovery.membership_changed(Ring(transfer.before_nodes, self.classes), True)
                 self.log.clean = False
             else:
@@ -276,7 +276,7 @@ class Joining(Epochs):
             self.state.joining = False
             self.state.install()
 
-    def _transfer(self, before: tuple[Node, ...], *, lifted: bool) -> Transfer:
+    def _transfer(self, before: tuple[Node, ...], *, advanced: bool) -> Transfer:
         state = self.state
         return Transfer(
             **configuration(state),
@@ -285,7 +285,7 @@ class Joining(Epochs):
             epoch_nodes=self.epoch_nodes,
             epoch_time=self.log.time(state.epoch),
             before_nodes=before,
-            lifted=lifted,
+            advanced=advanced,
             members=tuple(self._members.values()),
             vdis=state.vdis.picture(),
             claims=self.sequencer.export(),

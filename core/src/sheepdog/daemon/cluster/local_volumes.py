@@ -69,12 +69,12 @@ def local_states(store: ObjectStore, *, ctime: int = 0, recycle: bool = False) -
             if state is not None:
                 states[state.vid] = state
     if not (recycle and states):
-        for vid, state in _set_aside(store, ctime).items():
+        for vid, state in _stale_volumes(store, ctime).items():
             states.setdefault(vid, state)
     return [states[vid] for vid in sorted(states)]
 
 
-def _set_aside(store: ObjectStore, ctime: int) -> dict[int, VdiState]:
+def _stale_volumes(store: ObjectStore, ctime: int) -> dict[int, VdiState]:
     """The volumes that have a stale inode here, each according to its newest version.
 
     This sheep was away, or has a new address. Until recovery has restored the inodes, it may be the only node that

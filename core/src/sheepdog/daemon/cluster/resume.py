@@ -39,7 +39,7 @@ from sheepdog.model.ring import Ring
 logger = logging.getLogger(__name__)
 
 RESUME = "cluster.resume"
-LOOK_S = 1.0
+POLL_S = 1.0
 COUNT_S = 3.0  # for a census; a health report has to wait for it
 
 
@@ -80,10 +80,10 @@ class Resume:
             self._wake = anyio.Event()
             while self._is_waiting():
                 try:
-                    await self._look()
+                    await self._try_resume()
                 except SheepdogError as error:
                     logger.warning("the cluster cannot continue yet: %s", error)
-                await anyio.sleep(LOOK_S)
+                await anyio.sleep(POLL_S)
 
     def _state_changed(self) -> None:
         if self._state.status is ClusterStatus.WAIT:
@@ -102,7 +102,7 @@ class Resume:
         """Changes with the epoch and whenever a member comes or goes."""
         return [self._state.epoch, *(member.greeting.nonce for member in self._membership.members())]
 
-    async def _look(self) -> None:
+    async def _try_resume(self) -> None:
         situation = self._situation()
         if await self._obstacle() is not None:
             self._due_s = None
@@ -120,7 +120,7 @@ class Resume:
         ):
             absent = ", ".join(node.text for node in self._membership.awaited())
             logger.warning("the cluster continues without %s: the present hosts have all data", absent)
-            await self._membership.lift()
+            await self._membership.begin_epoch()
 
     async def _obstacle(self) -> str | None:
         """Why the cluster has to wait for the absent members; ``None`` if it does not."""

@@ -59,7 +59,7 @@ class _Waiter:
         self.result: Any = None
         self.error: Exception | None = None
 
-    def settle(self, result: Any, error: Exception | None) -> None:
+    def resolve(self, result: Any, error: Exception | None) -> None:
         self.result, self.error = result, error
         self.event.set()
 
@@ -135,7 +135,7 @@ class Sequencer:
         self._waiters.clear()
         self._turns.clear()
         for waiter in waiters:
-            waiter.settle(None, SessionLost("the session ended; the operation may or may not have taken effect"))
+            waiter.resolve(None, SessionLost("the session ended; the operation may or may not have taken effect"))
 
     def reset(self) -> None:
         """Drops all claims after a format, so that changes under the former lock no longer count."""
@@ -143,7 +143,7 @@ class Sequencer:
         turns = list(self._turns.values())
         self._turns.clear()
         for turn in turns:
-            turn.settle(None, ClusterUnavailable("the cluster was formatted in the meantime"))
+            turn.resolve(None, ClusterUnavailable("the cluster was formatted in the meantime"))
 
     def hold_back(self, name: str, duration_s: float, why: str) -> None:
         """Changes of that name are refused with ``ClusterUnavailable`` for so long, and are not sent."""
@@ -271,7 +271,7 @@ class Sequencer:
             if claim.token and messages.integer(fields, "r"):
                 self._drop(claim)
         if waiter is not None:
-            waiter.settle(result, error)
+            waiter.resolve(result, error)
 
     def delivered_claim(self, sender: NodeId, token: int) -> None:
         """Appends the claim to the queue."""
@@ -296,7 +296,7 @@ class Sequencer:
         if self.claims and self.claims[0].owner == self._me:
             turn = self._turns.get(self.claims[0].token)
             if turn is not None and not turn.event.is_set():
-                turn.settle(None, None)
+                turn.resolve(None, None)
 
     # ---- state transfer
 

@@ -51,7 +51,7 @@ class ProgramJobs(Kind):
         self._jobs: dict[str, _Report] = {}
         runner.add(self)
 
-    def told(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
+    def listed(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
         """All these jobs for the health report, the oldest first."""
         return [
             {

@@ -45,7 +45,7 @@ PAUSE_S = 0.1  # the shortest time between two checks
 RETRY_S = 1.0  # after the first obstacle
 FAILED_S = 60.0  # until a job that has failed is tried again
 PATIENCE_S = 5.0  # after which a job says why it waits
-TOLD_MAX = 200  # jobs of one kind in a health report
+LISTED_MAX = 200  # jobs of one kind in a health report
 
 
 class _Active(NamedTuple):
@@ -144,19 +144,19 @@ class Runner:
         async with anyio.create_task_group() as tasks:
             for kind in self.kinds.values():
                 if kind.look_s:
-                    tasks.start_soon(self._look_for, kind)
+                    tasks.start_soon(self._poll, kind)
             while True:
                 self._wake = anyio.Event()
                 # No event tells the runner that the node's lease holds again, or that the settings are merged.
                 late = self._state.status is OK and not self._is_current()
                 with logging_errors("the table of jobs"):
-                    await self._look()
+                    await self._update()
                 await anyio.sleep(PAUSE_S)
                 busy = self._active or not all(record.finished for record in self.records.all.values())
                 with anyio.move_on_after(BUSY_S if busy or late else IDLE_S):
                     await self._wake.wait()
 
-    async def _look_for(self, kind: Kind) -> None:
+    async def _poll(self, kind: Kind) -> None:
         while True:
             await anyio.sleep(kind.look_s)
             with logging_errors(f"the jobs of the kind '{kind.name}'"):
@@ -164,7 +164,7 @@ class Runner:
                 for work in kind.wanted():
                     self.offer(kind, work)
 
-    async def _look(self) -> None:
+    async def _update(self) -> None:
         for active in self._active.values():
             if not self._is_ours(active.work):
                 active.progress.interrupt()
@@ -270,13 +270,13 @@ class Runner:
 
     # ---- for health
 
-    def told(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
+    def listed(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
         """The unfinished jobs. Every member lists them, so that none seems to have finished while its node is down."""
         found = []
         for kind in self.kinds.values():
             troubled = (one.work for one in self._active.values() if one.kind is kind and self._reason(one.work.id))
             works = troubled if kind.quiet else self.unfinished(kind) if kind.at_once else ()
-            found += [self.describe(kind, work) for work in islice(works, TOLD_MAX)]
+            found += [self.describe(kind, work) for work in islice(works, LISTED_MAX)]
         return found
 
     def _reason(self, number: str) -> str:

@@ -43,7 +43,7 @@ ROWS_MAX = 1000
 PAGE_BYTES_MAX = 240 * 1024
 AT_ONCE = 1024  # entries of the table that are processed before other tasks may run
 ROWS_AT_ONCE = 128
-LOOKS_MAX = 32  # volumes whose first bytes are read at once
+READS_MAX = 32  # volumes whose first bytes are read at once
 ATTEMPTS_MAX = 20  # to describe a volume that keeps changing
 SUBJECTS = (IDENTITY, LABELS, LIMIT, CACHE, ATTACHED, INCOMPLETE)
 
@@ -91,7 +91,7 @@ class Listing:
         limit = min(command.limit or 1, ROWS_MAX)
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sequencer.exclusive() as lock:
-                await self._vdis.half_done.settle(lock)
+                await self._vdis.half_done.resolve(lock)
                 chosen = self._matching(command, limit + 1)
         else:
             chosen = self._matching(command, limit + 1)
@@ -290,15 +290,15 @@ class Listing:
         found: dict[int, Header] = {}
         rest = iter(vdis)
 
-        async def look() -> None:
+        async def read_headers() -> None:
             for vdi in rest:  # shared by all tasks
                 with suppress(SheepdogError):
                     if (header := await self._contents().luks(vdi, quick=True)) is not None:
                         found[vdi.vid] = header
 
         async with anyio.create_task_group() as tasks:
-            for _ in range(min(LOOKS_MAX, len(vdis))):
-                tasks.start_soon(look)
+            for _ in range(min(READS_MAX, len(vdis))):
+                tasks.start_soon(read_headers)
         return found
 
     async def rows(self, vids: Sequence[int]) -> Sequence[Fields]:

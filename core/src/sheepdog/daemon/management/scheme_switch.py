@@ -149,10 +149,10 @@ class SchemeSwitch:
             if self._staging is not None:
                 self._staging.switched(messages.text(fields, "token"))
 
-        await self._vdis.membership.lift(switch)
+        await self._vdis.membership.begin_epoch(switch)
         # The switch is durable before this member can learn that the old shards may go.
         self._vdis.settings.record()
-        await self._vdis.settings.settle()
+        await self._vdis.settings.ensure_stored()
         await self._vdis.membership.known.save()
 
     async def record_all(self) -> None:

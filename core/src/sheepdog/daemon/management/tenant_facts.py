@@ -42,7 +42,7 @@ class TenantFacts:
         self._settings = self._vdis.settings
         self._counts = self._shares.new_cache()
         self._found: Fields = {}
-        self._looking: anyio.Event | None = None
+        self._counting: anyio.Event | None = None
         self._stamp: object = None
         self._rest_until = 0.0
 
@@ -51,17 +51,17 @@ class TenantFacts:
         if not (state.serving and state.settings_complete and self._vdis.membership.oldest):
             return {}
         stamp = settings.written, settings.size_bytes, state.vdis.edition, len(state.vdis.ambiguous)
-        if self._looking is None and stamp != self._stamp and self._clock.monotonic() >= self._rest_until:
-            self._looking, self._stamp = anyio.Event(), stamp
-            self._spawn(self._look, self._looking)
-        if self._looking is not None:
+        if self._counting is None and stamp != self._stamp and self._clock.monotonic() >= self._rest_until:
+            self._counting, self._stamp = anyio.Event(), stamp
+            self._spawn(self._count, self._counting)
+        if self._counting is not None:
             with anyio.move_on_after(PATIENCE_S):
-                await self._looking.wait()
+                await self._counting.wait()
         return {
             "tenants": {"settings": [settings.size_bytes, settings.bytes_max], "ids": len(state.vdis), **self._found}
         }
 
-    async def _look(self, done: anyio.Event) -> None:
+    async def _count(self, done: anyio.Event) -> None:
         began = self._clock.monotonic()
         try:
             tokens = [token for token in self._terms.tokens() if token.scope.restricted]
@@ -71,7 +71,7 @@ class TenantFacts:
             self._found = {"shares": used[:FINDINGS_MAX], "collisions": collisions[:FINDINGS_MAX]}
         finally:
             self._rest_until = (now := self._clock.monotonic()) + REST * (now - began)
-            self._looking = None
+            self._counting = None
             done.set()
 
     async def _nearly_used(self, token: Token) -> list[tuple[str, str, int, int]]:

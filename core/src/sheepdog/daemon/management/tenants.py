@@ -76,7 +76,7 @@ Rule: TypeAlias = Callable[[Scope, Any, Handler], Awaitable[Fields]]  # Any: the
 
 AT_ONCE = 256
 WHOLE_CLUSTER = "this concerns the whole cluster, and the caller is restricted to some volumes"
-_LOOKING = ("describe", "list", "changes", "defaults", "wait", "tenants")  # their handlers apply the scope
+_READ_ONLY = ("describe", "list", "changes", "defaults", "wait", "tenants")  # their handlers apply the scope
 _MAKING = ("create", "clone", "take", "resize")  # theirs apply the terms and the quota too
 _RELEASING = ("delete", "purge", "detach", "unrestrict", "cancel-flatten", "quota")  # no share stands in their way
 
@@ -103,7 +103,7 @@ class Tenants:
     def __post_init__(self) -> None:
         self._settings = self._vdis.settings
         self._queries: dict[str, Rule] = {
-            **dict.fromkeys(_LOOKING, _unchanged),
+            **dict.fromkeys(_READ_ONLY, _unchanged),
             "settings": self._read_settings,
             "users": self._on_a_volume,
             "nvme-target": self._nvme_target,

@@ -100,7 +100,7 @@ class Codings:
             )
         # The plugin is durable before a shard is written with it.
         self._settings.record()
-        await self._settings.settle()
+        await self._settings.ensure_stored()
         await self._save()
 
     def _restore(self, value: Any) -> None:  # Any: what CBOR carries

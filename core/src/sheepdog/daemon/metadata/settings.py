@@ -331,12 +331,11 @@ class Settings(MetadataKeeper):
         :param numbers: the vids of the volume and its snapshots.
         """
         more: list[Edit] = [
-            *((FORMER, old, decode_name(target)) for old in [*self.former_names(name), name] if old != target),
-            *((FORMER, target, None) for _ in range(target in self.of(FORMER))),
-            (RENAMED, target, numbers),
-            (RENAMED, name, None),
-            (RENAMING, name, None),
+            (FORMER, old, decode_name(target)) for old in [*self.former_names(name), name] if old != target
         ]
+        if target in self.of(FORMER):
+            more.append((FORMER, target, None))
+        more += [(RENAMED, target, numbers), (RENAMED, name, None), (RENAMING, name, None)]
         if is_selector(name) and not is_selector(target) and self._all_know_shares:
             more += [(subject, target, self.text(subject, target)) for subject in (SCHEDULE, SCHEDULE + RUN)]
         with self._keeping_selectors(name, target):
@@ -394,7 +393,7 @@ class Settings(MetadataKeeper):
             self.record()
             await self.store()
 
-    async def settle(self) -> None:
+    async def ensure_stored(self) -> None:
         if not self._ordered.saved:
             await self.store()
 

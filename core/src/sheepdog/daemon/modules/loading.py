@@ -110,7 +110,7 @@ class Modules:
             if not commands.knows(command):
                 commands.add(DECLARED[command], partial(self._refuse, module))
         if "trash" not in self.loaded:
-            commands.keepers.append(self._refuse_deletion)
+            commands.before_deletion.append(self._refuse_deletion)
         context.add_findings(self._lacking)
 
     @property
@@ -137,13 +137,13 @@ class Modules:
 
     async def facts(self) -> Answer:
         """For the health report. A source that fails is a finding."""
-        told: Answer = {}
+        facts: Answer = {}
         found: list[Finding] = []
         failure = [Finding(f"a module of {self._me.text} cannot report its health", "see the log of that node")]
         for source in self._context.facts:
             some = failure
             with logging_errors("the facts of a module"):
-                told, some = told | await source(), []
+                facts, some = facts | await source(), []
             found += some
         for findings in self._context.findings:
             some = failure
@@ -153,7 +153,7 @@ class Modules:
                     for text, advice, notice in islice(findings(), FINDINGS_MAX)
                 ]
             found += some
-        return told | {"findings": found}
+        return facts | {"findings": found}
 
 
 def _shown(text: str) -> str:

@@ -50,7 +50,7 @@ class NodeCatalog:
         self.continue_from = vdis.continue_from
         self.retire = Retiring(vdis).retire
         self.delete = vdis.deletions.begin
-        self.before_deletion: Callable[..., None] = commands.keepers.append
+        self.before_deletion: Callable[..., None] = commands.before_deletion.append
 
     async def describe(self, identity: str, scope: Any) -> Answer:  # Any: as ``Command.scope``
         return await self._listing.describe(Describe(identity=identity, scope=scope))
@@ -60,8 +60,8 @@ class NodeCatalog:
         return visible_bytes(header, headers.get(header.vdi_id))
 
     def before_lookup(self, subject: str, finish: Callable[[ClusterLock], Awaitable[None]]) -> None:
-        assert subject not in self._vdis.settlers, f"two parts finish the operations in {subject}"
-        self._vdis.settlers[subject] = finish
+        assert subject not in self._vdis.finishers, f"two parts finish the operations in {subject}"
+        self._vdis.finishers[subject] = finish
 
 
 class NodePlacement:
@@ -85,7 +85,7 @@ class NodePlacement:
         self.recode = switch.step
         self.undo_raise = switch.undo_raise
         self.record_all = switch.record_all
-        self.cancel_class_move = classes.take_back
+        self.cancel_class_move = classes.cancel_move
 
     async def unshare(
         self, header: InodeHeader, own: Container[int], report: Callable[[int, int], Awaitable[None]]

@@ -28,7 +28,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 SET = "cluster.classes"
-LOOK_S = 1.0
+POLL_S = 1.0
 CHANGE_MIN = 0.01  # a smaller change of a size is not worth an epoch
 
 
@@ -58,7 +58,7 @@ class ClassMaps:
         if self._state.status is not OK or messages.integer(fields, "epoch") != self._state.epoch:
             raise RequestError("the members or their disks changed meanwhile; try again", result=Result.AGAIN)
         self._membership.classes = ClassMap.unpack(messages.octets(fields, "classes"))
-        await self._membership.lift()
+        await self._membership.begin_epoch()
 
     def own_sizes(self) -> dict[str, int]:
         """The recorded size of this sheep's disks by class, without one that is being drained."""
@@ -87,7 +87,7 @@ class ClassMaps:
                     logger.info("announced the disk classes of this sheep: %s", ", ".join(own) or "none")
                 except SheepdogError as error:
                     logger.info("the disk classes of this sheep cannot be announced yet: %s", error)
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
         self._watching = False
 
 

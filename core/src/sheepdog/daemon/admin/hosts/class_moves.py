@@ -19,11 +19,11 @@ class ClassMoves(Kind):
     name = "class move"
     at_once = 0
 
-    def __init__(self, vdis: Vdis, backend: Backend, take_back: Callable[[bytes, int], Awaitable[object]]) -> None:
-        """:param take_back: as ``DiskClasses.take_back``."""
+    def __init__(self, vdis: Vdis, backend: Backend, cancel_move: Callable[[bytes, int], Awaitable[object]]) -> None:
+        """:param cancel_move: as ``DiskClasses.cancel_move``."""
         self._vdis = vdis
         self._backend = backend
-        self._take_back = take_back
+        self._cancel_move = cancel_move
         vdis.jobs.add(self)
 
     def unfinished(self) -> dict[str, tuple[int, bytes, str]]:
@@ -60,4 +60,4 @@ class ClassMoves(Kind):
     async def cancel(self, number: str) -> None:
         async with self._vdis.sequencer.exclusive() as lock:
             if (move := self.unfinished().get(number)) is not None:
-                await self._take_back(move[1], (await self._vdis.lookup(lock, move[1])).found()[0])
+                await self._cancel_move(move[1], (await self._vdis.lookup(lock, move[1])).found()[0])

@@ -54,7 +54,7 @@ class DiskClasses:
 
     def __post_init__(self) -> None:
         self._state = self._vdis.state
-        self._moves = ClassMoves(self._vdis, self._backend, self.take_back)
+        self._moves = ClassMoves(self._vdis, self._backend, self.cancel_move)
 
     def facts(self) -> Fields:
         """For health.
@@ -115,7 +115,7 @@ class DiskClasses:
         sizes = await self._room.sizes([known.vid for known in family])
         return asdict(await self._check_room(survey, self._state.class_of(vid), name, family, sizes))
 
-    async def take_back(self, volume: bytes, vid: int) -> Fields | None:
+    async def cancel_move(self, volume: bytes, vid: int) -> Fields | None:
         """Moves the volume back if it is on its way to another class. The caller holds the cluster-wide lock.
 
         Returns the answer of that move with its ``class``, or ``None`` if there was nothing to cancel.

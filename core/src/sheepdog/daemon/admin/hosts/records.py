@@ -32,9 +32,9 @@ class HostRows:
 
     def __post_init__(self) -> None:
         self._writing = False
-        self._table = Table(self._settings, HOST, HostRow, lambda _: self._look())
-        self._settings.follow(REMOVED, lambda _: self._look())
-        self._state.observe(self._look)
+        self._table = Table(self._settings, HOST, HostRow, lambda _: self._write_if_due())
+        self._settings.follow(REMOVED, lambda _: self._write_if_due())
+        self._state.observe(self._write_if_due)
 
     def of(self, node: NodeId) -> HostRow:
         return self._table.records.get(node.text, HostRow())
@@ -52,7 +52,7 @@ class HostRows:
             return False
         return not self.of(me).id or self.of(me) != self._wanted()
 
-    def _look(self) -> None:
+    def _write_if_due(self) -> None:
         if not self._writing and self._is_due():
             self._writing = True
             self._spawn(self._write)

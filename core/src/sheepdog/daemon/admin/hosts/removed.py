@@ -36,7 +36,7 @@ class RemovedHosts:
         self._stopping = self._clearing = False
         membership.objections.append(self.objection)
         settings.follow(REMOVED, self._changed)
-        state.observe(self._look)
+        state.observe(self._check_removed)
 
     def names(self) -> list[str]:
         return sorted(name.decode("ascii", "replace") for name in self._settings.of(REMOVED))
@@ -63,9 +63,9 @@ class RemovedHosts:
         if name == me.encode() and me in self.names() and self._state.settings_complete:
             self._stopping = True
             self._lifecycle.stop(0, "stopping: this sheep was removed from the cluster")
-        self._look()
+        self._check_removed()
 
-    def _look(self) -> None:
+    def _check_removed(self) -> None:
         listed = self._state.me.id.text.encode() in self._settings.of(REMOVED)
         if not listed or not self._state.serving or self._stopping or self._clearing:
             return

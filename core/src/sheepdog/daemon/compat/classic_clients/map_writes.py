@@ -41,7 +41,7 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 0.1
+POLL_S = 0.1
 IDLE_S = 2.0  # without a change for so long, the lease is released
 TORN_S = 1.0  # so long others wait for a client to write the map entry of an object that it created
 TORN_MAX = 1 << 14  # such late entries that are remembered; the oldest are forgotten
@@ -292,7 +292,7 @@ class ClassicMaps(MapLeaseListener):
                     continue  # lost again: a snapshot was made, or this sheep has left and come back
             except (ClusterUnavailable, SessionLost) as error:
                 logger.debug("vid=%x: clients that change the block map must wait: %s", vid, error)
-                await anyio.sleep(LOOK_S)
+                await anyio.sleep(POLL_S)
                 continue
             except SheepdogError as error:
                 # This vid cannot be changed. The requests themselves will get that error.
@@ -304,7 +304,7 @@ class ClassicMaps(MapLeaseListener):
                 for go_on in waiting:
                     go_on()
             while use.inflight or (use.right and use.right == self._right(vid) and not self._over(use)):
-                await anyio.sleep(LOOK_S)
+                await anyio.sleep(POLL_S)
             use.right, use.wanted = 0, False
             self._torn.update(dict.fromkeys((vid, index) for index in use.unmapped))
             while len(self._torn) > TORN_MAX:

@@ -35,7 +35,7 @@ from sheepdog.wire.results import Result
 
 CONVERT = "cluster.thin"
 WORK = Work("thin-conversion", "conversion to a thin cluster")
-LOOK_S = 2.0
+POLL_S = 2.0
 REST = 20  # the pause after a count, as a multiple of its duration
 
 
@@ -129,7 +129,7 @@ class Conversion(Kind):
             return Outcome(DONE)
         total = max(progress.total, left)
         progress.report(total - left, total)
-        await anyio.sleep(max(LOOK_S, REST * (anyio.current_time() - began)))
+        await anyio.sleep(max(POLL_S, REST * (anyio.current_time() - began)))
         return None
 
     def _follow(self, _: bytes | None) -> None:
