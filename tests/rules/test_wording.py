@@ -1,5 +1,6 @@
 """Messages, help texts, alerts, the web page, docstrings and comments use the field's terms and name the actor."""
 
+import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -62,6 +63,21 @@ OLD_WORDING = (
     "tests/compat/plugins_0_1_0/",  # these stay as they were released
 )
 
+# The names that these parts define follow the rule too.
+PLAIN_NAMES = tuple(
+    f"core/src/sheepdog/daemon/{part}"
+    for part in ("census/", "objects/", "recovery/", "requests/", "scrub/", "sheep.py")
+)
+BANNED_IN_NAMES = {
+    r"aside": "stale",
+    r"standing": "state, status",
+    r"keeper": "writer",
+    r"mender|settler": "resync",
+    r"looks|looked(?! up)|look(?! up)": "inspect, check, sample",
+    r"breath": "turn, pause",
+}
+FIXED_NAMES = {("sheep.py", "standing")}  # the command line overrides this method of ``Supervisor``
+
 
 def product_files(*suffixes: str) -> list[Path]:
     """The files of the programs, without the test tools."""
@@ -89,6 +105,52 @@ def faults(text: str) -> list[str]:
         return []
     found = ((re.search(rf"\b({pattern})\b", text, re.IGNORECASE), better) for pattern, better in BANNED.items())
     return [f"{match[0]!r}: write {better}" for match, better in found if match]
+
+
+def defined_names(source: str) -> Iterator[tuple[int, str]]:
+    """Line and name of each class, function, parameter, variable and attribute that the source defines."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case (
+                ast.ClassDef(name=name)
+                | ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.arg(arg=name)
+                | ast.Name(id=name, ctx=ast.Store())
+                | ast.Attribute(attr=name, ctx=ast.Store())
+            ):
+                yield node.lineno, name
+
+
+def name_faults(name: str) -> list[str]:
+    """The banned words in a name, each with its replacement."""
+    words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
+    more = (better for pattern, better in BANNED_IN_NAMES.items() if re.search(rf"\b({pattern})\b", words))
+    return faults(words) + [f"write {better}" for better in more]
+
+
+def test_names():
+    """No file below ``PLAIN_NAMES`` has a banned word in its own name, or in a name that it defines."""
+    paths = [path for path in product_files(".py") if str(path.relative_to(ROOT)).startswith(PLAIN_NAMES)]
+    found = [
+        f"{path.relative_to(ROOT)}:{line}: {name}: {fault}"
+        for path in paths
+        for line, name in [(1, path.stem), *defined_names(path.read_text(encoding="utf-8"))]
+        if (path.name, name) not in FIXED_NAMES
+        for fault in name_faults(name)
+    ]
+
+    assert paths
+    assert not found, "\n".join(found)
+
+
+def test_rule_sees_defined_names_only():
+    """The rule splits names into words, and ignores the names that the source merely uses."""
+    source = "class StripUndo:\n  def must_mend(self, stripe):\n    self._aside = LOOK_S = look_up = ring.holders()"
+
+    found = {name for _, name in defined_names(source) if name_faults(name)}
+
+    assert found == {"StripUndo", "must_mend", "_aside", "LOOK_S"}
 
 
 def test_messages():

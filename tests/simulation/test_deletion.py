@@ -13,7 +13,7 @@ from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import is_map_write
 from sheepdog.daemon.objects.removals import Removals
-from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.recovery.completion import Completion
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError
@@ -227,11 +227,11 @@ def test_an_unfinished_clone(monkeypatch):
 @pytest.mark.slow
 def test_a_damaged_volume_goes_during_recovery(monkeypatch):
     """Recovery has given up on some of its objects by then. It must stop counting them as missing."""
-    deleted, finish = trio.Event(), Recovery._finish
+    deleted, finish = trio.Event(), Completion.finish
 
-    async def finish_late(recovery):
+    async def finish_late(completion):
         await deleted.wait()
-        return await finish(recovery)
+        return await finish(completion)
 
     async def scenario(simulation):
         await simulation.start(5)
@@ -239,7 +239,7 @@ def test_a_damaged_volume_goes_during_recovery(monkeypatch):
         one, staying = api(simulation, 0), [node.sheep.recovery for node in simulation.nodes[:3]]
         await one.create_volume("disk", 20 * MiB, redundancy="2:1")
         await fill(simulation, "disk", range(20), b"a")
-        monkeypatch.setattr(Recovery, "_finish", finish_late)
+        monkeypatch.setattr(Completion, "finish", finish_late)
         await simulation.kill(3)
         await simulation.kill(4)
         await trio.sleep(20)

@@ -77,7 +77,7 @@ def forget_shared_objects(monkeypatch):
 
 def keep_failed_writes_secret(monkeypatch):
     """Only the primary knows that a write has failed."""
-    monkeypatch.setattr(ResyncScheduler, "_spread", lambda resync_scheduler, oid, done: done())
+    monkeypatch.setattr(ResyncScheduler, "spread", lambda resync_scheduler, oid, done: done())
 
 
 def trust_the_nodes(monkeypatch):

@@ -103,7 +103,7 @@ def test_making_room_keeps_objects_that_no_map_names_yet():
             disk.content[oid] = b"n"
         await join(simulation)
         assert sheep.recovery.stale.oids().intersection(new)
-        await sheep.recovery._purger.make_room()
+        await sheep.recovery._completion._purger.make_room()
         await disk.check()
 
     simulate(1, scenario, setup="init")

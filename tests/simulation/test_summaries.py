@@ -310,7 +310,7 @@ def test_planted_bugs_under_guests(monkeypatch, bug):
         answer = ChangeRecord.answer
         monkeypatch.setattr(
             ChangeRecord, "answer", lambda record, question: record.__dict__.setdefault(
-                str(question["since"]), answer(record, question)
+                str(question.since), answer(record, question)
             ) | {"epoch": record._state.epoch},
         )  # fmt: skip
     with pytest.raises(SimulationFailed, match=r"differs|allowed|explains|returned"):

@@ -11,6 +11,7 @@ import anyio
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
 from sheepdog.daemon.objects.data_path import DataPath
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
@@ -59,11 +60,12 @@ class Plane:
             before_flush=notes.flush, before_log=notes.flush_but_marks,
         )  # fmt: skip
         self.shards = shards
+        self.divergent = DivergentObjects(notes, lambda oid, done: self.resync_scheduler.spread(oid, done))
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, executor, clock, self.batcher, spawn, lambda: self.gateway,
             ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch), notes=notes,
+            divergent=self.divergent,
         )  # fmt: skip
-        self.divergent = self.recovery.shared.divergent
         self.server = Server(self.dispatcher, self.batcher, self.divergent.abandon, None)
         self.path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.divergent, self.stats, clock,

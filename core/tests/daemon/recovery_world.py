@@ -63,7 +63,7 @@ class World:
             for member in self.members:
                 self.sheep[member].recovery.completed(epoch, plane.node.id)
 
-        purge_soon, purge = plane.recovery._purge_soon, plane.recovery._purger.purge
+        purge_soon, purge = plane.recovery._completion.purge_soon, plane.recovery._completion._purger.purge
 
         def counted(again):
             self._purges += 1
@@ -73,7 +73,7 @@ class World:
             await purge(*arguments)
             self._purges -= 1
 
-        plane.recovery._purge_soon, plane.recovery._purger.purge = counted, ending
+        plane.recovery._completion.purge_soon, plane.recovery._completion._purger.purge = counted, ending
         plane.dispatcher.task(Op.GET_OBJ_LIST, object_list)
         plane.dispatcher.task(Op.GET_HASH, get_hash)
         plane.ring_of = ring_of
@@ -103,7 +103,7 @@ class World:
         """Every member continues in the same epoch after a crash."""
         for member in self.members:
             plane = self.sheep[member]
-            plane.recovery._started = False
+            plane.recovery._saved.started = False
             plane.recovery.shared.notes.progress.ctime = plane.state.ctime
             plane.recovery.membership_changed(plane.state.ring, False)
 

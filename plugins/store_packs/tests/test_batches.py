@@ -10,6 +10,7 @@ import pytest
 
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.recovery import batches
+from sheepdog.daemon.recovery.peer_queries import ReplicasQuery
 from sheepdog.errors import ShardCorrupt, StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.without_zeros import Held, pack
@@ -39,7 +40,7 @@ def receive(node, keys, vouched=None):
 
 
 def sent(node, keys, changing=()):
-    return batches._read_some(node.store, keys, set(changing), {"bytes": 4 << 20, "digests": [b""] * len(keys)})
+    return batches._read_some(node.store, ReplicasQuery(1, keys, 4 << 20, [b""] * len(keys)), set(changing))
 
 
 def counted(monkeypatch):

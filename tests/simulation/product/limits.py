@@ -26,7 +26,7 @@ Not simulated at all: TLS, and with it the effect of a member's wrong clock on c
 drawn without limit); io_uring and splicing; disks that return errors; write-back and encrypted volumes.
 """
 
-from sheepdog.daemon.recovery.recovery import ROOM_RETRY_S
+from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 
 from .plan import WITNESS
 

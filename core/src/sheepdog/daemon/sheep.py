@@ -1,7 +1,7 @@
 """One sheep, put together: its parts are made here and handed to the parts that need them.
 
 Parts that need each other form cycles. In most of them, the later part registers with the earlier one: as a listener,
-as ``Membership.guard`` or ``Membership.metadata``, or as a hook of ``Shards`` or ``DivergentObjects``. In the others,
+as ``Membership.guard`` or ``Membership.metadata``, or as a hook of ``Shards``. In the others,
 the earlier part gets a lambda that reaches the later one, and must not call it in its constructor.
 
 Everything nondeterministic is an argument, which is how a simulation runs many sheep in one process. The real one is
@@ -47,6 +47,7 @@ from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
 from sheepdog.daemon.modules.loading import Hooks, RunDog
 from sheepdog.daemon.objects.data_path import DataPath
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes
@@ -66,6 +67,7 @@ from sheepdog.daemon.runtime.pulse import Pulse
 from sheepdog.daemon.runtime.spawner import Spawner
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.scrub.damage import DamageWatch
+from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
@@ -191,15 +193,19 @@ class Sheep:
                 device_failed=lambda error: self.backend.device_failed(error),
                 before_flush=parts.notes.flush, before_log=parts.notes.flush_but_marks,
             )  # fmt: skip
+        self.divergent: DivergentObjects = DivergentObjects(
+            parts.notes, lambda oid, done: self.data_path.resync_scheduler.spread(oid, done)
+        )
+        inspector = Inspector(self.state, shards, self.peers, services.executor)
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.batcher, self.spawn,
             lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
-            ask=lambda node, question: self.control.censuses.ask(node, question),
+            ask=lambda node, query: self.control.censuses.ask(node, query.pack()), divergent=self.divergent,
+            inspect_all=inspector.inspect_all,
         )  # fmt: skip
-        self.divergent = self.recovery.shared.divergent
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
         self.backend: LocalBackend = LocalBackend(
@@ -216,12 +222,12 @@ class Sheep:
         )  # fmt: skip
         self.gateway: Gateway = path.gateway
         self.primary, self.fences, self.objects = path.primary, path.fences, path.objects
-        inodes = Inodes(self.gateway.submit_read, self._settle_encryption)
+        inodes = Inodes(self.gateway.submit_read, self._resolve_encryption)
         self.server: Server = Server(self.dispatcher, self.batcher, self.divergent.abandon, inodes)
         self.server.gone.append(self.fences.closed)
         repairs = Repairs(
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.batcher, self.dispatcher,
-            self.recovery, path.striped,
+            self.recovery, path.striped, inspector,
         )  # fmt: skip
         keys = VolumeKeys(parts.passphrases)
         inventory = None
@@ -230,7 +236,7 @@ class Sheep:
         data = DataPlane(
             backend=self.backend, peers=self.peers, objects=self.objects, gateway=self.gateway, schemes=schemes,
             keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
-            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
+            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers, services.executor),
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
         )  # fmt: skip
         options = ControlOptions(
@@ -309,7 +315,7 @@ class Sheep:
         self.dispatcher.task(ACCESS, self.access.serve, force=True)
         self._epoch_told = 0
         self._listens = self._ready_told = False
-        self._standing_told = ""
+        self._status_told = ""
         self.state.observe(self._state_changed)
 
     # ---- calls from other parts
@@ -322,8 +328,8 @@ class Sheep:
             self._stopping.set()
             self.parts.supervisor.stopping()
 
-    def _settle_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
-        async def settle() -> None:
+    def _resolve_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
+        async def resolve() -> None:
             try:
                 answer = 0, await self.decrypted_volumes.settle(vid)
             except SheepdogError as error:
@@ -331,7 +337,7 @@ class Sheep:
             with self.batcher:
                 done(*answer)
 
-        self.spawn(settle)
+        self.spawn(resolve)
 
     def _limits_changed(self) -> None:
         self.volumes.limits_changed()
@@ -404,14 +410,14 @@ class Sheep:
             self.parts.supervisor.ready(awaited)
             if self.access.mode == LOOPBACK:  # after ``ready``, so that a start in the background does not show it
                 logger.warning("%s; %s", *LOOPBACK_NOTICE)
-        standing = self._standing(awaited)
-        if standing != self._standing_told:
-            self._standing_told = standing
+        status = self._status_text(awaited)
+        if status != self._status_told:
+            self._status_told = status
             if awaited:
-                logger.info("%s", standing)
-            self.parts.supervisor.standing(standing)
+                logger.info("%s", status)
+            self.parts.supervisor.standing(status)
 
-    def _standing(self, awaited: Sequence[NodeId]) -> str:
+    def _status_text(self, awaited: Sequence[NodeId]) -> str:
         state = self.state
         if state.joining:
             return "joining the cluster"

@@ -50,7 +50,7 @@ async def _listed(w, *members):
         plane.state.recovery_disabled = True
     await w.change(*members)
     with anyio.fail_after(10):
-        while any(w.sheep[member].recovery._phase == 0 for member in members):
+        while any(w.sheep[member].recovery._run.phase == 0 for member in members):
             await anyio.sleep(0.01)
 
 

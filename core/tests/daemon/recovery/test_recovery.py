@@ -11,8 +11,8 @@ import pytest
 
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.recovery import fetch_loop, run_state
 from sheepdog.daemon.recovery import pace as recovery_pace
-from sheepdog.daemon.recovery import recovery
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreFull
 from sheepdog.model.ids import attribute_oid, data_oid
@@ -45,7 +45,7 @@ async def left_behind(w, number, oid, content):
         plane.recovery.shared.progress.clean_epoch = 0
     w.put(number, oid, content)
     w.sheep[number].store.retire(ShardKey(oid), 1)
-    w.sheep[number].recovery._index.forget()
+    w.sheep[number].recovery.stale.forget()
 
 
 async def test_leaving_and_joining_keep_the_copies(make_store):
@@ -145,7 +145,7 @@ async def test_wildcard_waits_for_everybody(make_store):
         await w.recovered()
         w.put(0, oid, content)
         w.sheep[0].store.retire(ShardKey(oid), 1)
-        w.sheep[0].recovery._index.forget()
+        w.sheep[0].recovery.stale.forget()
         w.sheep[1].recovery.shared.wildcard = True
         handlers = w.sheep[0].dispatcher._handlers
         serve, refused = handlers[Op.READ_PEER], []
@@ -202,7 +202,7 @@ async def test_missed_epoch_over_a_restart(make_store):
         w.put(0, oid, old)
         w.put(1, oid, new)
         w.sheep[1].store.retire(ShardKey(oid), 3)
-        w.sheep[1].recovery._index.forget()
+        w.sheep[1].recovery.stale.forget()
         plane.recovery.shared.progress.retired = 2
         plane.recovery.shared.notes.progress = plane.recovery.shared.progress
         for other in w.sheep:
@@ -369,7 +369,7 @@ async def test_full_disk_during_recovery(make_store, monkeypatch, step, pieces):
 
     Only then is the stale version deleted. The failed transfers leave nothing behind.
     """
-    monkeypatch.setattr(recovery, "ROOM_RETRY_S", 0.1)
+    monkeypatch.setattr(fetch_loop, "ROOM_RETRY_S", 0.1)
     monkeypatch.setattr(recovery_pace, "PIECE_BYTES", OBJECT // pieces)
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(0, copies=1), random_bytes(1, OBJECT)
@@ -402,7 +402,7 @@ async def test_sources_tell_of_their_clients(make_store, monkeypatch):
         source, target = w.sheep[1].recovery, w.sheep[2].recovery
         for plane in w.sheep:
             pace = recovery_pace.Pace(
-                plane.recovery._clock, partial(next, count(1)) if plane.recovery is source else int, 4, lambda: 64 << 20
+                plane.clock, partial(next, count(1)) if plane.recovery is source else int, 4, lambda: 64 << 20
             )
             plane.recovery.pace = plane.recovery.finder._pace = plane.recovery.missing._pace = pace
         await w.change(1, 2)
@@ -424,7 +424,7 @@ async def test_guests_resume_before_the_pass_over_the_store(make_store, monkeypa
 
         await w.sheep[1].objects.write(oid, 0, b"new")
 
-        assert [plane.recovery.status().phase for plane in w.sheep[1:]] == [recovery.PREPARING] * 2
+        assert [plane.recovery.status().phase for plane in w.sheep[1:]] == [run_state.PREPARING] * 2
         monkeypatch.setattr(recovery_pace, "HEAD_START_S", 0.0)
         await w.recovered()
         assert w.content(2, oid) == b"new".ljust(OBJECT, b"\0")
@@ -474,7 +474,7 @@ async def test_large_objects_come_in_pieces(make_store, monkeypatch, busy):
 async def test_no_space_is_not_the_end(make_store, monkeypatch):
     """An object that finds no space is neither forgotten nor announced as recovered: writes to it are refused, not left
     waiting, and it comes when there is space."""
-    monkeypatch.setattr(recovery, "ROOM_RETRY_S", 0.1)
+    monkeypatch.setattr(fetch_loop, "ROOM_RETRY_S", 0.1)
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)
         await w.sheep[0].objects.create(oid, 0, random_bytes(7, OBJECT))
@@ -515,7 +515,7 @@ async def test_requests_do_not_wait_for_their_turn(make_store):
             plane.state.recovery_disabled = True
         await w.change(1, 2)
         with anyio.fail_after(10):
-            while w.sheep[2].recovery._phase == 0:
+            while w.sheep[2].recovery._run.phase == 0:
                 await anyio.sleep(0.01)
 
         assert not w.sheep[2].recovery.status().in_recovery
@@ -573,7 +573,7 @@ async def test_delay_spares_the_traffic(make_store, monkeypatch):
             monkeypatch.setattr(plane.recovery._deferral, "_grace_s", 3600.0)
         await w.change(1, 2)
         with anyio.fail_after(10):
-            while w.sheep[2].recovery._phase == 0:
+            while w.sheep[2].recovery._run.phase == 0:
                 await anyio.sleep(0.01)
         await w.sheep[2].objects.write(asked, 0, b"y" * 512)
         assert w.has(2, asked) and not w.has(2, oid)
@@ -642,7 +642,7 @@ async def test_lost_disk_is_no_proof(make_store, when):
         else:
             w.sheep[0].recovery.shared.progress.disks.append("/pulled/out")
             w.sheep[0].recovery.shared.notes.progress = w.sheep[0].recovery.shared.progress
-            w.sheep[0].recovery._started = False
+            w.sheep[0].recovery._saved.started = False
 
         await w.change(0, 2)
         await w.recovered()

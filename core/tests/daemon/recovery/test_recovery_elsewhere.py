@@ -125,7 +125,7 @@ async def test_under_any_epoch(make_store, epoch):
         await w.recovered()
         w.put(0, oid, content)
         w.sheep[0].store.retire(ShardKey(oid), epoch)
-        w.sheep[0].recovery._index.forget()
+        w.sheep[0].recovery.stale.forget()
         w.restart()
         await w.recovered()
 
@@ -141,7 +141,7 @@ async def test_attributes_stay_removed(make_store):
         holder = next(n for n in (0, 1) if w.rings[1].holders(oid, 1)[0].id == w.sheep[n].node.id)
         w.put(1 - holder, oid, bytes(512))
         w.sheep[1 - holder].store.retire(ShardKey(oid), 1)
-        w.sheep[1 - holder].recovery._index.forget()
+        w.sheep[1 - holder].recovery.stale.forget()
         w.restart()
         await w.recovered()
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import random
 
 from sheepdog.daemon.recovery import notes as recovery_notes
 from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.toolkit.state_files import read_state_file
 
 
 def test_removals_survive_a_kill(tmp_path):
@@ -66,3 +68,17 @@ def test_a_wrong_bit_does_not_remove_another_object(tmp_path):
         file.write(b"\x11")
 
     assert FileNotes(str(tmp_path)).removed == {0x20: 5}
+
+
+def test_progress_keeps_its_stored_keys(tmp_path):
+    """Earlier releases read and write the clean epochs under these keys of ``recovery.state``."""
+    notes = recovery_notes.FileNotes(str(tmp_path))
+    notes.progress = progress = recovery_notes.Progress(ctime=5, clean_epoch=3, clean_epoch_of={"a": 2})
+    notes.save()
+    notes.close()
+
+    assert json.loads(read_state_file(str(tmp_path), "recovery.state")) == {
+        "ctime": 5, "gathered": 3, "retired": 0, "lossy": 0, "disabled": False, "disks": [], "gathered_with": {"a": 2},
+        "lowered": [],
+    }  # fmt: skip
+    assert recovery_notes.read_progress(str(tmp_path)) == progress

@@ -27,7 +27,7 @@ async def test_late_purge_spares_what_a_newer_epoch_sets_aside(make_store):
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(0, copies=1), random_bytes(1, OBJECT)
         await w.sheep[0].objects.create(oid, 0, content)
-        index = w.sheep[0].recovery._index
+        index = w.sheep[0].recovery.stale
         purge, go, called = index.purge, threading.Event(), threading.Event()
 
         def late(*arguments):
@@ -81,7 +81,7 @@ async def test_nothing_is_cleaned_up_while_others_recover(make_store):
 
 async def _change_and_purge(w):
     """Starts a new epoch and waits for the first sheep's purge, which follows the recovery in a task of its own."""
-    index, purged = w.sheep[0].recovery._index, threading.Event()
+    index, purged = w.sheep[0].recovery.stale, threading.Event()
     purge = index.purge
 
     def noted(*arguments):
@@ -106,7 +106,7 @@ async def _one_looks_for_what_the_other_has(w):
     await _change_and_purge(w)
     w.put(0, oid, content)
     w.sheep[0].store.retire(ShardKey(oid), 2)
-    w.sheep[0].recovery._index.forget()
+    w.sheep[0].recovery.stale.forget()
     searched, go = anyio.Event(), anyio.Event()
     finder = w.sheep[1].recovery.finder
     find = finder.find

@@ -190,7 +190,7 @@ async def test_majority_settles_copies_without_checksums(make_store, monkeypatch
         async def inspections(oid, placement):
             return {w.sheep[n].node.id: Inspection(Verdict.UNKNOWN, bytes(w.content(n, oid)[:20])) for n in range(3)}
 
-        w.sheep[0].recovery.resyncer.inspections = inspections
+        w.sheep[0].recovery.resyncer._inspect_all = inspections
         w.sheep[1].divergent.oids[oid] = None
         await until(lambda: not w.sheep[1].divergent.oids)
 

@@ -4,9 +4,10 @@ from contextlib import nullcontext
 
 import pytest
 
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.model.inode import MAP_OFFSET
@@ -38,7 +39,9 @@ def year(maps):
     state.vdis.put(VdiState(vid=1, deleted=True))
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
-    return ReferenceChecker(state, RecoveryState(state, Notes(), wildcard=False), nullcontext(), lambda: maps)
+    return ReferenceChecker(
+        state, SharedState(state, Notes(), DivergentObjects(), wildcard=False), nullcontext(), lambda: maps
+    )
 
 
 async def test_what_the_next_snapshot_does_not_name_nobody_names():

@@ -11,7 +11,7 @@ import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.repair import Repairs
+from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.errors import SheepdogError
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.testing.kits.transport import until
@@ -70,13 +70,10 @@ async def test_scrub():
     """The shard does not take part in a comparison, in which it would be the only one that is not missing."""
     async with unchecked(0) as (w, oid):
         plane = w.sheep[0]
-        repairs = Repairs(
-            plane.state, plane.primary, plane.shards, plane.placer, plane.peers, plane.executor, plane.batcher,
-            plane.dispatcher, plane.recovery, plane.gateway.striped,
-        )  # fmt: skip
+        inspector = Inspector(plane.state, plane.shards, plane.peers, plane.executor)
 
         with pytest.raises(SheepdogError):
-            await repairs.inspect(ShardKey(oid))
+            await inspector.inspect(ShardKey(oid))
 
 
 @pytest.mark.parametrize(("change", "arguments"), [("write_map", (MAP_OFFSET, b"\1\0\0\0")), ("decref", (1, 0))])

@@ -15,6 +15,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
 from sheepdog.daemon.scrub.damage import DamageWatch
+from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
@@ -212,9 +213,11 @@ async def scene(tmp_path):
 
     async with world(4, make_store, copies=3, factories=(CopiesFactory(),)) as made, anyio.create_task_group() as tasks:
         for number, plane in enumerate(made.sheep):
+            inspector = Inspector(plane.state, plane.shards, plane.peers, plane.executor)
+            plane.recovery.resyncer._inspect_all = inspector.inspect_all
             repairs = Repairs(
                 plane.state, plane.primary, plane.shards, plane.placer, plane.peers, plane.executor, plane.batcher,
-                plane.dispatcher, plane.recovery, plane.gateway.striped,
+                plane.dispatcher, plane.recovery, plane.gateway.striped, inspector,
             )  # fmt: skip
             plane.repairs = repairs
             plane.scrubber = Scrubber(

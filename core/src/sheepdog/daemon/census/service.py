@@ -23,6 +23,15 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller, Spawn
 from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.recovery.peer_queries import (
+    AllowanceQuery,
+    LiveQuery,
+    ObjectsQuery,
+    RecordQuery,
+    RelativeQuery,
+    ReplicasQuery,
+    SumsQuery,
+)
 from sheepdog.daemon.requests.decoding import decode
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError
@@ -140,21 +149,23 @@ class Censuses:
             case "maps" if inventory is not None:
                 oids = _numbers(question, "oids", MAPS_MAX)
                 return {"maps": await inventory.maps(oids, messages.integer(question, "bytes"))}
-            case "objects" if inventory is not None:
-                return await self._objects(inventory, question)
-            case "allowance":
+            case ObjectsQuery.do if inventory is not None:
+                return await self._objects(inventory, ObjectsQuery.unpack(question))
+            case AllowanceQuery.do:
                 return await self._backend.recovery.answer(question)
-            case "record" | "replicas" | "live" | "sums" | "relative" if inventory is not None:
+            case RecordQuery.do | ReplicasQuery.do | LiveQuery.do | SumsQuery.do | RelativeQuery.do if (
+                inventory is not None
+            ):
                 return await self._backend.recovery.answer(question)
             case "rebuild" if inventory is not None:
                 return {"started": self._rebuild(messages.integer(question, "epoch"))}
         raise InvalidParameters("unknown question of a census")
 
-    async def _objects(self, inventory: Inventory, question: Fields) -> Fields:
+    async def _objects(self, inventory: Inventory, query: ObjectsQuery) -> Fields:
         """The answer has no groups while this node is in another epoch than the asker."""
         state, page = self._state, Fields()
-        if state.status is ClusterStatus.OK and messages.integer(question, "epoch") == state.epoch:
-            page = await inventory.objects(messages.text(question, "number"), messages.integer(question, "after"))
+        if state.status is ClusterStatus.OK and query.epoch == state.epoch:
+            page = await inventory.objects(query.number, query.after)
         return page | {"epoch": state.epoch, "lacking": self._backend.recovery.lacking}
 
     def _rebuild(self, epoch: int) -> bool:

@@ -52,8 +52,13 @@ class DivergentObjects:
         "refused", "remarked", "spread",
     )  # fmt: skip
 
-    def __init__(self, notes: Marks | None = None) -> None:
-        """:param notes: where the objects with changes under way are noted."""
+    def __init__(
+        self, notes: Marks | None = None, spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
+    ) -> None:
+        """
+        :param notes: where the objects with changes under way are noted.
+        :param spread: has the object's other nodes mark it, and calls back when they have answered.
+        """
         self.oids: dict[int, None] = {}  # ordered, so that resyncs are deterministic
         self._next = 1
         self._inflight: dict[int, int] = {}  # in the order of their numbers; with those that ended incomplete
@@ -68,8 +73,7 @@ class DivergentObjects:
         """Marked objects that differ because the local disk had no room for a change."""
         self.remarked: set[int] = set()
         """Objects that were marked for another node's change since this one last asked for their resync."""
-        self.spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
-        """Has the object's other nodes mark it, and calls back after their answers. ``ResyncScheduler`` sets it."""
+        self.spread = spread
         self.failures: dict[int, int] = {}
         """How often the resync of each marked object has failed with the current members."""
 

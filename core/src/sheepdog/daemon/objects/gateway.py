@@ -303,7 +303,7 @@ class Gateway:
                 change.source, change.length, change.cached,
             )  # fmt: skip
             slow = bool(change.source or change.length)
-            link.request(message, epoch, change.answered, wanted=change.may_go_on, patient=slow)
+            link.request(message, epoch, change.answered, wanted=change.may_continue, patient=slow)
             if may_lease:
                 leases.forwarded(oid, placement)
         return ordered_here, direct
@@ -443,7 +443,7 @@ class _Submitted(Operation):
     def is_there(self) -> bool:
         return self.client is None or self.client.is_there()
 
-    def may_go_on(self) -> bool:
+    def may_continue(self) -> bool:
         return self.wanted() and self.is_there() and not self.gateway.withholds(self)
 
     def answered(self, response: Response) -> None:
@@ -465,7 +465,7 @@ class _Submitted(Operation):
             )
         elif result != MOVED:
             self.ended(self.epoch, result, None)
-        elif self.may_go_on():
+        elif self.may_continue():
             self.start()
         else:
             self.ended(self.epoch, Result.NETWORK_ERROR, None)
@@ -479,7 +479,7 @@ class _Submitted(Operation):
         self.gateway.leases.abandon(primary)
         assert self.client is not None, "only the changes of clients are fenced"
         # Each first change waits for this, also that of a client which has stopped sending.
-        if (self.client.is_open() and self.parked.now - asked_at < LATE_S) or self.may_go_on():
+        if (self.client.is_open() and self.parked.now - asked_at < LATE_S) or self.may_continue():
             self.start()
         else:
             self.ended(self.epoch, Result.NETWORK_ERROR, None)

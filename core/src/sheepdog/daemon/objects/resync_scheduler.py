@@ -55,9 +55,8 @@ class ResyncScheduler:
         self._was_away = False
         self._probed = 0.0
         state.observe(self._changed)
-        divergent.spread = self._spread
 
-    def _spread(self, oid: int, done: Callable[[], None]) -> None:
+    def spread(self, oid: int, done: Callable[[], None]) -> None:
         """Has the other replica nodes mark the object, so that they read it from its primary."""
         placement = self._placer.placement(oid)
         links = [link for link in placement.links if link is not placement.primary_link]
@@ -142,7 +141,7 @@ class ResyncScheduler:
             elif divergent.postpone(oid) and result not in RETRYABLE and ring is self._state.ring:
                 divergent.hopeless.add(oid)
                 if placement.here:  # a node may have restarted, or may never have heard of the failed change
-                    self._spread(oid, lambda: None)
+                    self.spread(oid, lambda: None)
 
         if placement.here:
             self._primary.resync_here(oid, done)

@@ -21,7 +21,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
-from sheepdog.daemon.recovery.unchanged import Ask
+from sheepdog.daemon.recovery.peer_queries import AllowanceQuery, Ask
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
@@ -135,7 +135,7 @@ class Allowances:
 
     async def _hear(self, ask: Ask, node: NodeId) -> None:
         with suppress(SheepdogError):
-            if rate := messages.integer(await ask(node, {"do": "allowance"}), "rate"):
+            if rate := messages.integer(await ask(node, AllowanceQuery()), "rate"):
                 self._heard[node] = max(rate, RATE_MIN), self._clock.monotonic()
             else:
                 self._heard.pop(node, None)

@@ -19,7 +19,7 @@ from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import differences, fingerprints
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.shard_writer import PieceWriter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -90,7 +90,7 @@ class Asker:
         peers: PeerPool,
         executor: Executor,
         reader: VersionReader | None,
-        shared: RecoveryState,
+        shared: SharedState,
         pace: Pace,
         shards: Shards | None,
     ) -> None:

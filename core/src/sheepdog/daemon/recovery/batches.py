@@ -27,8 +27,17 @@ from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.groups import Bitmaps, has
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, Pace
 from sheepdog.daemon.recovery.patch_bases import Relative, closest
-from sheepdog.daemon.recovery.shared_state import RecoveryState
-from sheepdog.daemon.recovery.unchanged import Ask, changed_since
+from sheepdog.daemon.recovery.peer_queries import (
+    SHARDS_MAX,
+    Ask,
+    BatchQuery,
+    LiveQuery,
+    RelativeQuery,
+    ReplicasQuery,
+    SumsQuery,
+)
+from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.unchanged import changed_since
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -44,7 +53,6 @@ from sheepdog.wire.without_zeros import Held, pack, unpack
 
 logger = logging.getLogger(__name__)
 
-SHARDS_MAX = 256  # in one request
 REPLACED_BYTES_MAX = 16 << 10  # of a larger replica, the blocks that differ from a stale version are cheaper
 ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it needs a fetch of its own
 
@@ -57,7 +65,7 @@ class Batches:
         state: SheepState,
         shards: Shards,
         placer: Placer,
-        shared: RecoveryState,
+        shared: SharedState,
         index: StaleIndex,
         pace: Pace,
         executor: Executor,
@@ -140,7 +148,7 @@ class Batches:
         digests = [_digest(one[0]) if isinstance(one, list) else b"" for one in own]
         counted = await self._pace.wait_turn(0)
         try:
-            answer = await self._question(node, "replicas", keys, bytes=self._pace.piece_bytes(0), digests=digests)
+            answer = await self._query(node, ReplicasQuery(self._state.epoch, keys, self._pace.piece_bytes(0), digests))
         finally:
             self._pace.over(counted)
         if answer["busy"]:
@@ -152,10 +160,10 @@ class Batches:
                 one[0] = mine[0]
         return found
 
-    async def _question(self, node: NodeId, name: str, keys: Sequence[ShardKey], **more: object) -> Fields:
+    async def _query(self, node: NodeId, query: BatchQuery) -> Fields:
         if node not in (member.id for member in self._state.ring.nodes):
             raise RequestError(f"{node.text} has left", result=Result.OLD_NODE_VER)
-        return await self._ask(node, {"do": name, "epoch": self._state.epoch, "keys": list(map(list, keys)), **more})
+        return await self._ask(node, query)
 
     async def _store(self, found: dict[ShardKey, Any], generation: int) -> list[ShardKey]:  # Any: see ``_read``
         """Stores the replicas with one flush, in the queue of each. A replica that has appeared meanwhile stays."""
@@ -201,7 +209,7 @@ class Batches:
         """The base from which ``node`` could build that shard; ``None`` if it does not answer."""
         with suppress(SheepdogError):
             if self.usable:
-                answer = await self._question(node, "relative", [key], field=field)
+                answer = await self._query(node, RelativeQuery(self._state.epoch, [key], field))
                 return Relative(messages.integer(answer, "oid"), bytes(answer["fingerprints"]))
         return None
 
@@ -215,8 +223,12 @@ class Batches:
                 lacking[oid] = len(placement.replica_nodes)
                 for node, index in zip(placement.replica_nodes, indexes(placement), strict=True):
                     by_node.setdefault(node, []).append(ShardKey(oid, index))
+
+        async def ask(node: NodeId) -> Fields:
+            return await self._query(node, LiveQuery(self._state.epoch, by_node[node]))
+
         try:
-            answers = await each({node: partial(self._question, node, "live", its) for node, its in by_node.items()})
+            answers = await each({node: partial(ask, node) for node in by_node})
         except SheepdogError:
             return set()
         for node, its in by_node.items():
@@ -238,7 +250,7 @@ class Batches:
 
         async def ask(node: NodeId) -> None:
             with suppress(SheepdogError):
-                answer = await self._question(node, "sums", by_node[node])
+                answer = await self._query(node, SumsQuery(self._state.epoch, by_node[node]))
                 for key, summary in zip(by_node[node], answer["sums"], strict=True):
                     sums.setdefault(key, set()).add(summary)
 
@@ -247,33 +259,33 @@ class Batches:
 
     # ---- answering
 
-    async def answer(self, question: Fields) -> Fields:
+    async def answer(self, query: BatchQuery) -> Fields:
         """:raises RequestError: AGAIN, this node is in another epoch, or still has to check its shards."""
-        shards, store, keys = self._shards, self._shards.store, _keys(question)
-        if not self._state.serving or messages.integer(question, "epoch") != self._state.epoch or shards.gate:
+        shards, store, keys = self._shards, self._shards.store, query.keys
+        if not self._state.serving or query.epoch != self._state.epoch or shards.gate:
             raise RequestError("the members are changing", result=Result.AGAIN)
         changing = {key for key in keys if shards.busy(key) or self._shared.removed_here(key.oid)}
-        match question["do"]:
-            case "live":
+        match query:
+            case LiveQuery():
                 live = await self._executor.run(partial(store.existing, keys)) - changing - shards.suspects(keys)
                 return {"live": [key in live for key in keys]}
-            case "sums":
+            case SumsQuery():
                 return {"sums": await self._executor.run(lambda: [_summary(store, key) for key in keys])}
-            case "relative" if fingerprints.AVAILABLE and len(keys) == 1:
-                printer = Fingerprinter(keys[0].oid, self._state.ctime, messages.integer(question, "field"))
+            case RelativeQuery() if fingerprints.AVAILABLE and len(keys) == 1:
+                printer = Fingerprinter(keys[0].oid, self._state.ctime, query.field)
                 return (await self._executor.run(partial(closest, store, keys[0], printer)))._asdict()
-            case "replicas":
-                found = await self._executor.run(partial(_read_some, store, keys, changing, question))
+            case ReplicasQuery():
+                found = await self._executor.run(partial(_read_some, store, query, changing))
                 return {"replicas": found, "busy": self._pace.busy_here()}
         raise InvalidParameters("this node cannot answer that question")
 
 
-def _read_some(store: LocalStore, keys: Sequence[ShardKey], changing: Set[ShardKey], question: Fields) -> list[object]:
+def _read_some(store: LocalStore, query: ReplicasQuery, changing: Set[ShardKey]) -> list[object]:
     """Reads the replicas in order, until the answer has the requested size."""
-    found, room = list[object](), min(messages.integer(question, "bytes"), PIECE_BYTES)
+    keys, found, room = query.keys, list[object](), min(query.bytes, PIECE_BYTES)
     likely = keys[: room // BLOCK_BYTES + 1]
     resting = store.checksums.read_many(likely, SIZE_BYTES_MIN) if store.checksums else iter(())
-    for key, theirs in zip(keys, messages.sequence(question, "digests"), strict=False):
+    for key, theirs in zip(keys, query.digests, strict=False):
         if (shard := next(resting, None)) is None or key in changing:
             one = ALONE if key in changing else _read(store, key, None)
         else:
@@ -288,17 +300,6 @@ def _read_some(store: LocalStore, keys: Sequence[ShardKey], changing: Set[ShardK
         if room <= 0:
             break
     return found
-
-
-def _keys(question: Fields) -> list[ShardKey]:
-    keys: list[ShardKey] = []
-    for pair in messages.sequence(question, "keys"):
-        match pair:
-            case [int(oid), int(index)] if 0 <= oid < 1 << 64 and -1 <= index < 32 and len(keys) < SHARDS_MAX:
-                keys.append(ShardKey(oid, index))
-            case _:
-                raise ProtocolError(f"a batch names at most {SHARDS_MAX} shards, each by its object and index")
-    return keys
 
 
 def _summary(store: LocalStore, key: ShardKey) -> int:

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
+from sheepdog.daemon.recovery.peer_queries import RecordQuery
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
@@ -81,16 +81,16 @@ class ChangeRecord:
             del epochs[min(epochs)]
             epochs[min(epochs)].changed = {}
 
-    def answer(self, question: Fields) -> Fields:
+    def answer(self, query: RecordQuery) -> Fields:
         """The objects that have changed after the epoch ``since``. ``changed`` is left out if the record cannot tell.
 
         ``nodes`` has the storage nodes of that epoch and of all later ones, each with its zone. ``redundant`` says that
         no object has had all its shards in one zone while another zone had a storage node.
         """
-        state, since = self._state, messages.integer(question, "since")
+        state, since = self._state, query.since
         self._collect()
         usable = state.thin and not state.flags & ClusterFlag.RECYCLE_VID and since in self._epochs
-        if not usable or self._epochs[since].lowered or messages.integer(question, "ctime") != self._ctime:
+        if not usable or self._epochs[since].lowered or query.ctime != self._ctime:
             return {"epoch": state.epoch}
         changed: Bitmaps = {}
         for epoch, one in self._epochs.items():

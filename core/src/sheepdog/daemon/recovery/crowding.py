@@ -11,7 +11,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.capacity import headroom
@@ -26,7 +26,7 @@ class Crowding:
     def __init__(
         self,
         state: SheepState,
-        shared: RecoveryState,
+        shared: SharedState,
         placer: Placer,
         shard_writer: ShardWriter,
         index: StaleIndex,

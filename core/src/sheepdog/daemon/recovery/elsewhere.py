@@ -16,7 +16,7 @@ from sheepdog.contracts.store import REPLICA
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 
 
 async def search_elsewhere(
@@ -25,7 +25,7 @@ async def search_elsewhere(
     need: int,
     found: Found,
     finder: Finder,
-    shared: RecoveryState,
+    shared: SharedState,
     references: ReferenceChecker,
 ) -> Found:
     """Searches all members for the ``need`` shards that ``found`` lacks. Returns ``found`` if it finds none.

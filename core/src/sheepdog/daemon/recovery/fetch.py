@@ -33,7 +33,7 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.asking import Answer, Asker, Base, Receive
 from sheepdog.daemon.recovery.pace import Pace
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -103,7 +103,7 @@ class Finder(Asker):
         peers: PeerPool,
         executor: Executor,
         reader: VersionReader | None,
-        shared: RecoveryState,
+        shared: SharedState,
         pace: Pace,
         shards: Shards | None,
         ring_of: RingOf,

@@ -34,7 +34,7 @@ from sheepdog.daemon.recovery.groups import (
     vid_of_group,
 )
 from sheepdog.daemon.recovery.notes import Progress
-from sheepdog.daemon.recovery.unchanged import Ask
+from sheepdog.daemon.recovery.peer_queries import Ask, ObjectsQuery
 from sheepdog.daemon.recovery.versions import VERSION, StaleIndex
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -209,7 +209,7 @@ class Lister:
         number = f"{self._state.me.id.text} {self._state.ctime} {epoch} {self._peers.clock.monotonic()}"
         while self._state.epoch == epoch:
             try:
-                answer = await ask(node, {"do": "objects", "epoch": epoch, "number": number, "after": after})
+                answer = await ask(node, ObjectsQuery(epoch, number, after))
             except SheepdogError as error:
                 if error.result == Result.INVALID_PARMS:
                     return None

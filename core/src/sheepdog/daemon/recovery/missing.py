@@ -22,7 +22,7 @@ from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
@@ -50,7 +50,7 @@ class Missing:
 
     def __init__(
         self,
-        shared: RecoveryState,
+        shared: SharedState,
         shard_writer: ShardWriter,
         references: ReferenceChecker,
         finder: Finder,
@@ -191,7 +191,7 @@ class Missing:
         if key in self.misplaced:
             # In the shard's queue, so that no write from before the change of disks still goes to the old place.
             self.misplaced.discard(key)
-            await self._writer.in_lane(key, partial(store.relocate, key))
+            await self._writer.in_queue(key, partial(store.relocate, key))
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
         if here:
             return 0

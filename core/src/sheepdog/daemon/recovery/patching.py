@@ -22,7 +22,7 @@ from sheepdog.daemon.recovery.differences import RUNS_MAX, runs_of, worth_compar
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.patch_bases import RELATIVE, Relative, for_relative
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
@@ -55,7 +55,7 @@ class Patcher:
     def __init__(
         self,
         finder: Finder,
-        shared: RecoveryState,
+        shared: SharedState,
         references: ReferenceChecker,
         executor: Executor,
         batches: Batches | None,

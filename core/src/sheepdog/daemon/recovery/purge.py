@@ -18,10 +18,11 @@ import anyio
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.batches import SHARDS_MAX, Batches
+from sheepdog.daemon.recovery.batches import Batches
 from sheepdog.daemon.recovery.fetch import Finder, indexes
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -45,7 +46,7 @@ class Purger:
         executor: Executor,
         index: StaleIndex,
         finder: Finder,
-        shared: RecoveryState,
+        shared: SharedState,
         references: ReferenceChecker,
         batches: Batches | None = None,
     ) -> None:

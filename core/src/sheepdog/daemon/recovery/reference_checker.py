@@ -9,7 +9,7 @@ import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -28,7 +28,7 @@ class ReferenceChecker:
     """Answers from the volume table and from inodes."""
 
     def __init__(
-        self, state: SheepState, shared: RecoveryState, batcher: Batcher, gateway: Callable[[], Gateway]
+        self, state: SheepState, shared: SharedState, batcher: Batcher, gateway: Callable[[], Gateway]
     ) -> None:
         self._state = state
         self._shared = shared

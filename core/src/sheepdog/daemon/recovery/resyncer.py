@@ -33,7 +33,7 @@ from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.patching import Patcher, shard_from
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -64,7 +64,7 @@ class Resyncer:
     def __init__(
         self,
         missing: Missing,
-        shared: RecoveryState,
+        shared: SharedState,
         shard_writer: ShardWriter,
         references: ReferenceChecker,
         finder: Finder,
@@ -76,7 +76,9 @@ class Resyncer:
         spawn: Callable[..., None],
         pace: Pace,
         patcher: Patcher,
+        inspect_all: InspectAll | None,
     ) -> None:
+        """:param inspect_all: verifies the replicas of an object against their checksums."""
         self._missing = missing
         self._shared = shared
         self._writer = shard_writer
@@ -92,7 +94,7 @@ class Resyncer:
         self.patcher = patcher
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
-        self.inspections: InspectAll | None = None  # verifies the replicas against their checksums
+        self._inspect_all = inspect_all
 
     def resync(self, oid: int, done: Done) -> None:
         """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
@@ -191,9 +193,9 @@ class Resyncer:
         an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
         refused a write for lack of space, because clients have been reading ours since.
         """
-        if self.inspections is None or oid in self._shared.divergent.refused:
+        if self._inspect_all is None or oid in self._shared.divergent.refused:
             return ()
-        inspections = await self.inspections(oid, placement)
+        inspections = await self._inspect_all(oid, placement)
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
         if not right and not is_sparse(oid) and placement.object_bytes <= PUSH_BYTES_MAX:
             best = best_of(inspections)

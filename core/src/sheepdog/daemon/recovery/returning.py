@@ -9,10 +9,11 @@ import anyio
 
 from sheepdog.contracts.services import Executor
 from sheepdog.daemon.recovery.fetch import RingOf
+from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.unchanged import Ask, changed_in_absence
+from sheepdog.daemon.recovery.unchanged import changed_in_absence
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.node import Node
@@ -28,7 +29,7 @@ class Returning:
     def __init__(
         self,
         state: SheepState,
-        shared: RecoveryState,
+        shared: SharedState,
         marker: StaleMarker | None,
         shard_writer: ShardWriter,
         executor: Executor,

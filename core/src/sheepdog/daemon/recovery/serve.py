@@ -12,7 +12,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -38,7 +38,7 @@ class VersionServer:
         state: SheepState,
         shards: Shards | None,
         reader: VersionReader | None,
-        shared: RecoveryState,
+        shared: SharedState,
         busy: Callable[[], bool],
     ) -> None:
         """:param busy: returns whether clients are active on this node."""

@@ -105,7 +105,7 @@ class ShardWriter:
                 if not vouched:
                     store.doubt(key)
 
-        return await self.in_lane(key, work)
+        return await self.in_queue(key, work)
 
     async def finish(
         self,
@@ -141,7 +141,7 @@ class ShardWriter:
             if not vouched:
                 store.doubt(key)
 
-        return await self.in_lane(key, work)
+        return await self.in_queue(key, work)
 
     def patch(self, key: ShardKey, base: int, patch: Buffer, done: Done, *, size: int) -> None:
         """Creates the live shard of ``size`` bytes from that base and the patch (``patch_bases``)."""
@@ -161,9 +161,9 @@ class ShardWriter:
             store.sync_stale()
             store.relocate(key)
 
-        return await self.in_lane(key, work)
+        return await self.in_queue(key, work)
 
-    async def in_lane(self, key: ShardKey, work: Callable[[], Any]) -> int:  # Any: the value is ignored
+    async def in_queue(self, key: ShardKey, work: Callable[[], Any]) -> int:  # Any: the value is ignored
         """Runs ``work()`` in the shard's queue, and returns the result code."""
         shards = self.shards
         return await result_of(self._batcher, lambda done: shards.run(key, work, done))

@@ -1,4 +1,4 @@
-"""Holds the state that the parts of recovery share. ``Recovery`` updates it, and the other parts read it."""
+"""Holds the state that the parts of recovery share."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import logging
 import anyio
 
 from sheepdog.contracts.services import Executor
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.state import SheepState
@@ -17,10 +18,21 @@ logger = logging.getLogger(__name__)
 RETRY_S = 1.0
 
 
-class RecoveryState:
+class StagedShards:
+    """The shards that ``staging`` has written here for a later redundancy. Recovery does not mark them stale."""
+
+    def __init__(self) -> None:
+        self.by_move: dict[str, dict[ShardKey, bool]] = {}
+        """By the token of each move, its shards, and whether each is stored completely."""
+
+    def __contains__(self, key: ShardKey) -> bool:
+        return any(key in keys for keys in self.by_move.values())
+
+
+class SharedState:
     """The shared state of one node's recovery, for the current epoch and the earlier ones."""
 
-    def __init__(self, state: SheepState, notes: Notes, *, wildcard: bool) -> None:
+    def __init__(self, state: SheepState, notes: Notes, divergent: DivergentObjects, *, wildcard: bool) -> None:
         """:param wildcard: accepts the newest version on any member, even if it is doubtful."""
         self._state = state
         self.notes = notes
@@ -30,7 +42,8 @@ class RecoveryState:
         """The addresses of the nodes that the operator has removed. Recovery does not wait for their shards."""
         self.generation = 0
         """Grows whenever a shard that is being fetched may no longer belong here."""
-        self.divergent = DivergentObjects(notes)
+        self.divergent = divergent
+        self.staged = StagedShards()
         self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
         self._resynced_epoch = 0
 

@@ -25,6 +25,7 @@ from sheepdog.daemon.interfaces import Objects, PeerCaller, Spawn
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import StagedShards
 from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.schemes import scheme_for
 from sheepdog.daemon.state import SheepState
@@ -64,6 +65,7 @@ class Staging:
         placer: Placer,
         scheme_of: SchemeOf,
         shard_writer: ShardWriter,
+        staged: StagedShards,
         objects: Callable[[], Objects],
         peers: PeerCaller,
         executor: Executor,
@@ -84,23 +86,19 @@ class Staging:
         self._calm = calm
         self._moves: Collection[str] = ()  # the tokens of those in progress
         self._runs: dict[str, _Run] = {}
-        self._staged: dict[str, dict[ShardKey, bool]] = {}  # token -> shard -> whether it is stored completely
-
-    def keeps(self, key: ShardKey) -> bool:
-        """Whether the shard is staged."""
-        return any(key in keys for keys in self._staged.values())
+        self._staged = staged
 
     def retain(self, tokens: Collection[str]) -> bool:
         """Ends all moves but these. Returns whether that leaves shards which nothing needs any more."""
         self._moves = tokens
-        abandoned = any(keys for token, keys in self._staged.items() if token not in tokens)
-        self._staged = {token: keys for token, keys in self._staged.items() if token in tokens}
+        abandoned = any(keys for token, keys in self._staged.by_move.items() if token not in tokens)
+        self._staged.by_move = {token: keys for token, keys in self._staged.by_move.items() if token in tokens}
         self._runs = {token: run for token, run in self._runs.items() if token in tokens}
         return abandoned
 
     def switched(self, token: str) -> None:
         """Turns the staged shards of that move into ordinary ones."""
-        self._staged.pop(token, None)
+        self._staged.by_move.pop(token, None)
         self._runs.pop(token, None)
 
     def _token(self, command: commands.OfMove) -> str:
@@ -207,7 +205,7 @@ class Staging:
     # ---- as a new replica node
 
     async def lacking(self, command: commands.Staged) -> Fields:
-        staged, store = self._staged.get(self._token(command), {}), self._writer.shards.store
+        staged, store = self._staged.by_move.get(self._token(command), {}), self._writer.shards.store
         keys = [_key(*pair) if isinstance(pair, list) and len(pair) == 2 else _key(0, 0) for pair in command.keys]
         noted = [key for key in keys if staged.get(key)]
         present = await self._executor.run(partial(store.existing, noted))
@@ -220,7 +218,7 @@ class Staging:
         token, store = self._token(command), self._writer.shards.store
         if self._placer.has_form(key):
             raise ProtocolError(f"oid={key.oid:016x} has that form already")
-        staged = self._staged.setdefault(token, {})
+        staged = self._staged.by_move.setdefault(token, {})
         staged[key] = False
         sparse = self._state.sparse(key.oid, reserve=command.reserved)
         # It is received like a recovered shard, so that it shares its blocks with those of the other generations.

@@ -29,7 +29,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.deleted_inodes import sums_of_deleted
@@ -54,7 +54,7 @@ class StaleMarker:
     def __init__(
         self,
         state: SheepState,
-        shared: RecoveryState,
+        shared: SharedState,
         shards: Shards,
         placer: Placer,
         executor: Executor,
@@ -74,8 +74,7 @@ class StaleMarker:
         self._executor = executor
         self._index = index
         self._ring = ring
-        self._in_lanes = in_queues
-        self.staged: Callable[[ShardKey], bool] = lambda key: False  # such a shard stays (``staging``)
+        self._in_queues = in_queues
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""
@@ -139,7 +138,7 @@ class StaleMarker:
     async def _check(self, lifted: bool) -> None:
         final = self._final
         if outdated := self._given_again():
-            await self._in_lanes(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
+            await self._in_queues(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
         if self._final is final:  # otherwise this node has left and rejoined meanwhile
             self._final = frozenset()
         while self._rings:
@@ -190,7 +189,7 @@ class StaleMarker:
 
         def last_valid(key: ShardKey) -> int | None:
             for epoch, locate in locators:
-                if locate(key.oid) != key.index and not self.staged(key):
+                if locate(key.oid) != key.index and key not in self._shared.staged:
                     if same_epoch or epoch == 1:
                         return epoch
                     add_to(handed.setdefault((epoch - 1, key.index), {}), bitmaps_of([key.oid]))
@@ -222,7 +221,7 @@ class StaleMarker:
             live = await self._executor.run(partial(store.existing, keys))
             due = dict.fromkeys((key for key in keys if key in live or self._shards.busy(key)), epoch)
             if due:
-                await self._in_lanes(list(due), partial(self._retire, due))
+                await self._in_queues(list(due), partial(self._retire, due))
         await self._executor.run(store.sync_stale)
 
     async def retire_all(self, epoch: int) -> None:
@@ -262,7 +261,7 @@ class StaleMarker:
             due = {key: epoch for key in some if (epoch := last_valid(key)) is not None}
             if due:
                 # A shard is served while it is live, so an error must leave the check unfinished.
-                await self._in_lanes(list(due), partial(self._retire, due))
+                await self._in_queues(list(due), partial(self._retire, due))
             await checkpoint()  # lets other tasks run
         await self._executor.run(store.sync_stale)  # before the caller records that this check is done
 

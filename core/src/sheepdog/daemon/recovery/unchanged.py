@@ -8,15 +8,15 @@ that zone is its own, so the other processes of its host may have been absent to
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TypeAlias
 
 import anyio
 
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.peer_queries import Ask, RecordQuery
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
@@ -27,12 +27,9 @@ logger = logging.getLogger(__name__)
 ANSWER_S = 5.0
 RETRY_S = 0.02
 
-Ask: TypeAlias = Callable[[NodeId, Fields], Awaitable[Fields]]
-"""Sends a node a question of the command for summaries. An older release refuses it with INVALID_PARMS."""
-
 
 async def changed_in_absence(
-    ask: Ask, shared: RecoveryState, me: Node, members: Sequence[Node], *, last: int, joined: int
+    ask: Ask, shared: SharedState, me: Node, members: Sequence[Node], *, last: int, joined: int
 ) -> Bitmaps | None:
     """The objects of which the live shard here may be outdated; ``None`` if that may be any.
 
@@ -49,7 +46,7 @@ async def changed_in_absence(
 
     async def record_of(node: NodeId) -> Fields:
         while True:
-            answer = await ask(node, {"do": "record", "ctime": progress.ctime, "since": since})
+            answer = await ask(node, RecordQuery(progress.ctime, since))
             if "changed" not in answer or answer["epoch"] >= joined:
                 return answer
             await anyio.sleep(RETRY_S)
@@ -70,9 +67,9 @@ async def changed_in_absence(
 
 async def changed_since(ask: Ask, state: SheepState, since: int) -> Bitmaps | None:
     """As ``changed_in_absence``, for the shards that a node which has stayed a member handed over after ``since``."""
-    question, epoch = {"do": "record", "ctime": state.ctime, "since": since}, state.epoch
+    query, epoch = RecordQuery(state.ctime, since), state.epoch
     try:
-        answers = await each({node.id: partial(ask, node.id, question) for node in state.ring.storage})
+        answers = await each({node.id: partial(ask, node.id, query) for node in state.ring.storage})
     except SheepdogError:
         return None
     complete = {node.text: one for node, one in answers.items() if "changed" in one and one["epoch"] == epoch}

@@ -16,9 +16,6 @@ import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
-from itertools import count
-from struct import Struct
 
 import anyio
 
@@ -29,20 +26,18 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
-from sheepdog.daemon.recovery.asking import require_checked
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import (
     InvalidParameters,
     ObjectNotFound,
     RequestError,
-    ShardCorrupt,
-    StoreDeviceError,
     TransportError,
 )
 from sheepdog.model.node import NodeId
@@ -51,9 +46,6 @@ from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
-
-PART_BYTES = 1 << 20
-_INSPECTION = Struct("<B20s")
 
 
 @dataclass(eq=False, repr=False)
@@ -70,10 +62,9 @@ class Repairs:
     _dispatcher: Dispatcher
     _recovery: Recovery
     _striped: Striped
+    _inspector: Inspector
 
     def __post_init__(self) -> None:
-        if self._recovery.resyncer is not None:
-            self._recovery.resyncer.inspections = self._inspect_all
         # Nodes wait for each other in these tasks, so a limit on their number could deadlock.
         self._dispatcher.task(REPAIR, self._serve_repair, unlimited=True)
         self._dispatcher.task(COMPARE, self._serve_compare, unlimited=True)
@@ -111,7 +102,7 @@ class Repairs:
             raise InvalidParameters(f"oid={oid:016x} is erasure coded: its shards are rebuilt, not copied")
         target = placement.replica_nodes[at]
         async with self._alone(oid, placement):
-            inspections = await self._inspect_all(oid, placement)
+            inspections = await self._inspector.inspect_all(oid, placement)
             if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                 return Response(Result.NO_OBJ)
             best = best_of(inspections, by_majority=True)
@@ -148,12 +139,12 @@ class Repairs:
     async def _compare(self, oid: int, placement: Placement) -> Outcome:
         if not placement.identical:
             return await self._compare_shards(oid, placement)
-        inspections = await self._inspect_all(oid, placement)
+        inspections = await self._inspector.inspect_all(oid, placement)
         if _agree(inspections):
             await self._accept_all(oid, placement, inspections, next(iter(inspections.values())).digest)
             return Outcome()
         async with self._alone(oid, placement):
-            inspections = await self._inspect_all(oid, placement)
+            inspections = await self._inspector.inspect_all(oid, placement)
             best = best_of(inspections)
             if best is None:
                 if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
@@ -196,60 +187,6 @@ class Repairs:
 
     # ---- inspection
 
-    async def _inspect_all(self, oid: int, placement: Placement) -> dict[NodeId, Inspection]:
-        """The verdict and the digest of each replica node's shard, in their order.
-
-        :raises SheepdogError: a node does not answer.
-        """
-        found: dict[NodeId, Inspection] = {}
-        # One node after the other, because no client waits for a comparison.
-        for index, node in enumerate(placement.replica_nodes):
-            key = ShardKey(oid, REPLICA if placement.identical else index)
-            if node == self._state.me.id:
-                found[node] = await self.inspect(key)
-                continue
-            response = await self._peers.call(node, self._inspect_request(key, placement))
-            if response.result:
-                raise RequestError(f"oid={oid:016x} cannot be compared on {node.text}", result=response.result)
-            verdict, digest = _INSPECTION.unpack_from(response.variant)
-            found[node] = Inspection(Verdict(verdict), digest)
-        return found
-
-    def _inspect_request(self, key: ShardKey, placement: Placement, body: bytes = b"") -> Request:
-        return Request(
-            INSPECT, epoch=self._state.epoch, oid=key.oid, ec_index=max(key.index, 0),
-            copy_policy=0 if placement.identical else placement.policy, body=body,
-        )  # fmt: skip
-
-    async def inspect(self, key: ShardKey) -> Inspection:
-        """The verdict and the digest of the local shard."""
-        assert self._shards is not None, "asked of a sheep with a store"
-        store = self._shards.store
-        require_checked(self._shards, key)
-        try:
-            verdict = await self._verify(self._shards, key)
-            return Inspection(verdict, await self._executor.run(partial(store.stored_digest, key)))
-        except ObjectNotFound:
-            return Inspection(Verdict.MISSING)
-        except StoreDeviceError as error:
-            self._shards.disk_failed(error)
-            raise
-
-    async def _verify(self, shards: Shards, key: ShardKey) -> Verdict:
-        """Compares the shard with its checksums."""
-        verify, verdict = partial(shards.store.verify, key, length_bytes=PART_BYTES), Verdict.RIGHT
-        try:
-            for offset in count(0, PART_BYTES):
-                part = await self._executor.run(partial(verify, offset_bytes=offset))
-                if not part.complete:
-                    verdict = Verdict.UNKNOWN
-                if part.count < PART_BYTES:
-                    break
-        except ShardCorrupt as error:
-            shards.corrupt(error)
-            return Verdict.CORRUPT
-        return verdict
-
     async def _serve_inspect(self, request: Request) -> Response:
         if request.epoch != self._state.epoch:
             return Response(Result.OLD_NODE_VER)
@@ -258,15 +195,14 @@ class Repairs:
         key = ShardKey(request.oid, request.ec_index if request.copy_policy else REPLICA)
         if len(request.body):
             return Response(await self._accept_own(key, bytes(request.body)))
-        inspection = await self.inspect(key)
-        return Response(variant=_INSPECTION.pack(inspection.verdict, inspection.digest))
+        return await self._inspector.respond(key)
 
     async def _accept(self, node: NodeId, key: ShardKey, placement: Placement, digest: bytes) -> None:
         """Has ``node`` accept its shard as right if it has that digest. One that has changed meanwhile stays as is."""
         if node == self._state.me.id:
             await self._accept_own(key, digest)
             return
-        await self._peers.call(node, self._inspect_request(key, placement, digest))
+        await self._peers.call(node, self._inspector.request(key, placement, digest))
 
     async def _accept_own(self, key: ShardKey, digest: bytes) -> int:
         shards = self._shards
@@ -296,7 +232,7 @@ class Repairs:
     # ---- erasure-coded shards
 
     async def _compare_shards(self, oid: int, placement: Placement) -> Outcome:
-        recovery, inspections = self._recovery, await self._inspect_all(oid, placement)
+        recovery, inspections = self._recovery, await self._inspector.inspect_all(oid, placement)
         resyncer = recovery.resyncer
         assert resyncer is not None, "a primary stores objects"
         verified = all(inspection.verdict is Verdict.RIGHT for inspection in inspections.values())
@@ -307,7 +243,7 @@ class Repairs:
             result = await self._striped.undo.resolved(oid, placement.scheme.shards_to_read)
             if result:
                 raise RequestError(f"oid={oid:016x} cannot be compared now", result=result)
-            inspections = await self._inspect_all(oid, placement)
+            inspections = await self._inspector.inspect_all(oid, placement)
             parts: dict[int, Buffer] = {}
             reserved = False
             for index, node in enumerate(placement.replica_nodes):

@@ -32,7 +32,7 @@ from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
 from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.batches import SHARDS_MAX
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.requests.stats import Stats

@@ -12,12 +12,13 @@ from typing import Any, NamedTuple, TypeVar, cast
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.stopped_disks import ShardVersion
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placement, ReplicaNodes
 from sheepdog.daemon.recovery.asking import Answer
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.offline.ages import Ages, Source
-from sheepdog.daemon.recovery.shared_state import RecoveryState
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.ids import vid_of
@@ -60,7 +61,7 @@ class Chooser:
         self._state = state = SheepState(Node(NodeId.of("0.0.0.0", 0), 0, 0))
         state.epoch, state.ring = ages.epoch + 1, Ring(Node(one, 1, zone) for zone, one in enumerate(ids))
         unused = cast(Any, None)  # the network, the threads and their pace: ``_ask`` answers every question
-        shared = RecoveryState(state, Notes(), wildcard=False)
+        shared = SharedState(state, Notes(), DivergentObjects(), wildcard=False)
         self._finder = Finder(state, unused, unused, None, shared, unused, None, self._ring)
         self._clean = max(one.progress.clean_epoch for one in ages.sources)
 

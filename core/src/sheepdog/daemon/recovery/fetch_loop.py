@@ -1,0 +1,102 @@
+"""The second phase of a recovery: repeats passes over the missing shards, and waits for absent nodes or for space."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import anyio
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.interfaces import Awaited
+from sheepdog.daemon.recovery.deferral import Deferral
+from sheepdog.daemon.recovery.lister import LIST_RETRY_S
+from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.passes import Passes
+from sheepdog.daemon.recovery.purge import Purger
+from sheepdog.daemon.recovery.run_state import Causes, RunState
+from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.state import SheepState
+from sheepdog.model.plural import plural
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 0.5
+ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
+
+
+@dataclass(eq=False, repr=False)
+class FetchLoop:
+    """Decides when the listed shards of one node are fetched.
+
+    :param _purger: ``None`` on a gateway.
+    """
+
+    _state: SheepState
+    _shared: SharedState
+    _causes: Causes
+    _run: RunState
+    _missing: Missing
+    _passes: Passes
+    _deferral: Deferral
+    _purger: Purger | None
+    _clock: Clock
+
+    def __post_init__(self) -> None:
+        self._maintenance_changes = 0
+
+    def maintenance_changed(self, nodes: Sequence[Awaited], ended: str) -> None:
+        """See ``interfaces.Recovery``."""
+        self._deferral.maintenance_changed(nodes, ended)
+        self._maintenance_changes += 1
+        self._causes.wake()
+
+    async def fetch_all(self) -> None:
+        """Fetches everything listed, a few at a time, until done, switched off or replaced."""
+        missing, passes = self._missing, self._passes
+        while missing.todo and not self._halted():
+            if not self._state.settings_complete:  # after a total outage, they may say that a host is in maintenance
+                await anyio.sleep(LIST_RETRY_S)
+                continue
+            changes, awaited = self._maintenance_changes, self._awaited()
+            deferred = await self._deferral.deferred(list(missing.todo), awaited) if awaited else set()
+            deferred -= missing.misplaced
+            await passes.run(deferred, partial(self._halted, changes))
+            if deferred and missing.todo.keys() <= deferred:
+                await self._wait_for(awaited, changes)
+                continue
+            if (missing.no_room or passes.paused) and self._purger is not None and await self._purger.make_room():
+                continue
+            if missing.no_room:
+                logger.warning("no space to recover objects, retrying; objects left: %d", len(missing.no_room))
+            # The remaining shards wait for a node that does not answer now, or for space.
+            until = self._clock.monotonic() + (ROOM_RETRY_S if missing.no_room or passes.paused else RETRY_S)
+            while missing.todo and not self._halted() and self._clock.monotonic() < until:
+                await anyio.sleep(RETRY_S)
+
+    def _halted(self, changes: int | None = None) -> bool:
+        """Whether fetching must stop. It also must if ``_maintenance_changes`` no longer equals ``changes``."""
+        outdated = changes not in (None, self._maintenance_changes)
+        return self._causes.replaced() or self._state.recovery_disabled or self._run.held or outdated
+
+    def _awaited(self) -> list[Awaited]:
+        """The absent nodes to wait for. None after the loss of a disk, since an object may then lack two shards."""
+        progress = self._shared.progress
+        lost_disk = self._causes.lacking and progress.lossy and progress.lossy >= progress.clean_epoch
+        return [] if lost_disk else self._deferral.awaited()
+
+    async def _wait_for(self, awaited: Sequence[Awaited], changes: int) -> None:
+        """Returns when the first of the nodes has run out of time, or anything else has changed."""
+        wait_s = min(one.until_s for one in awaited) - self._clock.monotonic()
+        with anyio.move_on_after(wait_s):
+            while self._missing.todo and not self._halted(changes):
+                if not self._run.waiting_for:
+                    names = ", ".join(one.node.id.text for one in awaited)
+                    objects = plural(len(self._missing.todo), "object")
+                    logger.info("waiting up to %.0f s for %s before recovering %s", wait_s, names, objects)
+                self._run.waiting_for = tuple(awaited)
+                await self._causes.wait()
+                self._causes.rearm()
+        self._run.waiting_for = ()

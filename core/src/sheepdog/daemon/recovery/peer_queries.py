@@ -1,0 +1,145 @@
+"""The requests that a recovering node sends to other nodes as CBOR maps, with the opcode CENSUS.
+
+The key ``do`` names the request. A release that does not know one refuses it with INVALID_PARMS.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Self, TypeAlias
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.errors import InvalidParameters, ProtocolError
+from sheepdog.model.node import NodeId
+
+SHARDS_MAX = 256  # in one request
+
+
+@dataclass(frozen=True)
+class Query:
+    """A request of recovery."""
+
+    do: ClassVar[str]
+
+    def pack(self) -> Fields:
+        """The map that is sent, with the fields in the order of their declaration."""
+        return {"do": self.do, **vars(self)}
+
+
+Ask: TypeAlias = Callable[[NodeId, Query], Awaitable[Fields]]
+"""Sends a node a query, and returns its answer."""
+
+
+@dataclass(frozen=True)
+class AllowanceQuery(Query):
+    """Asks for the rate of recovery that the node's guests tolerate."""
+
+    do = "allowance"
+
+
+@dataclass(frozen=True)
+class RecordQuery(Query):
+    """Asks which objects have changed after the epoch ``since``, in the cluster that was formatted at ``ctime``."""
+
+    do = "record"
+    ctime: int
+    since: int
+
+
+@dataclass(frozen=True)
+class ObjectsQuery(Query):
+    """Asks for a page of the node's inventory. All pages of one listing have the same ``number``."""
+
+    do = "objects"
+    epoch: int
+    number: str
+    after: int
+
+    @classmethod
+    def unpack(cls, fields: Fields) -> Self:
+        """:raises ProtocolError: a field has another type."""
+        return cls(
+            messages.integer(fields, "epoch"), messages.text(fields, "number"), messages.integer(fields, "after")
+        )
+
+
+@dataclass(frozen=True)
+class BatchQuery(Query):
+    """Is about up to ``SHARDS_MAX`` live shards. Only a node in that epoch answers."""
+
+    epoch: int
+    keys: Sequence[ShardKey]
+
+    def pack(self) -> Fields:
+        return super().pack() | {"keys": list(map(list, self.keys))}
+
+
+@dataclass(frozen=True)
+class LiveQuery(BatchQuery):
+    """Asks which of the shards are live and intact."""
+
+    do = "live"
+
+
+@dataclass(frozen=True)
+class SumsQuery(BatchQuery):
+    """Asks for the summary of each shard's checksums."""
+
+    do = "sums"
+
+
+@dataclass(frozen=True)
+class RelativeQuery(BatchQuery):
+    """Asks for the base from which the node could build one shard, with its fingerprints in that ``field``."""
+
+    do = "relative"
+    field: int
+
+
+@dataclass(frozen=True)
+class ReplicasQuery(BatchQuery):
+    """Asks for the replicas, up to about ``bytes`` in all. One that matches its entry in ``digests`` is not sent."""
+
+    do = "replicas"
+    bytes: int
+    digests: Sequence[object]
+
+
+def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery:
+    """The query that recovery has to answer. The census answers an ``ObjectsQuery``.
+
+    :raises InvalidParameters: the query is unknown.
+    :raises ProtocolError: a field has another type.
+    """
+
+    def number(key: str) -> int:
+        return messages.integer(fields, key)
+
+    match fields.get("do"):
+        case AllowanceQuery.do:
+            return AllowanceQuery()
+        case RecordQuery.do:
+            return RecordQuery(number("ctime"), number("since"))
+        case LiveQuery.do:
+            return LiveQuery(number("epoch"), _keys(fields))
+        case SumsQuery.do:
+            return SumsQuery(number("epoch"), _keys(fields))
+        case RelativeQuery.do:
+            return RelativeQuery(number("epoch"), _keys(fields), number("field"))
+        case ReplicasQuery.do:
+            return ReplicasQuery(number("epoch"), _keys(fields), number("bytes"), messages.sequence(fields, "digests"))
+    raise InvalidParameters("unknown question of a census")
+
+
+def _keys(fields: Fields) -> list[ShardKey]:
+    keys: list[ShardKey] = []
+    for pair in messages.sequence(fields, "keys"):
+        match pair:
+            case [int(oid), int(index)] if 0 <= oid < 1 << 64 and -1 <= index < 32 and len(keys) < SHARDS_MAX:
+                keys.append(ShardKey(oid, index))
+            case _:
+                raise ProtocolError(f"a batch names at most {SHARDS_MAX} shards, each by its object and index")
+    return keys

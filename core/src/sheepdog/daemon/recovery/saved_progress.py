@@ -1,0 +1,95 @@
+"""Resumes from the progress that an earlier process has saved, and records the loss of disks and data in it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from sheepdog.contracts.services import Executor
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.recovery.notes import Progress
+from sheepdog.daemon.recovery.returning import Returning
+from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.versions import StaleIndex
+from sheepdog.daemon.state import SheepState
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(eq=False, repr=False)
+class SavedProgress:
+    """Loads, resets and saves the ``Progress`` of one node.
+
+    :param _marker: ``None`` on a gateway.
+    :param _disks: returns the directories that store objects now.
+    """
+
+    _state: SheepState
+    _shared: SharedState
+    _returning: Returning
+    _marker: StaleMarker | None
+    _index: StaleIndex
+    _disks: Callable[[], list[str]]
+    _executor: Executor
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
+        self.started = False
+        """``start`` or ``reset`` has run."""
+
+    def start(self, *, crashed: bool = True) -> None:
+        """Resumes from the saved state of an earlier process, if that belongs to this cluster."""
+        self.started = True
+        state, shared = self._state, self._shared
+        noted = shared.notes.progress
+        if noted.ctime != state.ctime:
+            shared.progress = shared.notes.progress = Progress(ctime=state.ctime, disabled=state.recovery_disabled)
+            shared.notes.forget_removals()
+            self.record_disks()
+            return
+        shared.progress = noted
+        if noted.retired and not self._returning.fresh and self._marker is not None:
+            # The earlier process may have ended before it checked the store against some epochs.
+            self._marker.missed(noted.unchecked(state.epoch))
+        self.record_disks()
+        if crashed and not self._returning.fresh:
+            marked = shared.notes.recall()
+            shared.divergent.be_cautious(marked)
+            if marked:
+                logger.info("objects whose replicas may differ: %d", len(marked))
+
+    def reset(self) -> None:
+        """Starts with the progress of a cluster that was just formatted."""
+        self.started = self._returning.fresh = True
+        shared = self._shared
+        shared.progress = shared.notes.progress = Progress(ctime=self._state.ctime, clean_epoch=1, retired=1)
+        self.record_disks()
+        self.save_soon()
+
+    def save_soon(self) -> None:
+        """Saves the progress in the background."""
+        self._spawn(self._shared.save, self._executor)
+
+    def record_disks(self) -> None:
+        """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch."""
+        progress, disks = self._shared.progress, self._disks()
+        gone = sorted(set(progress.disks).difference(disks))
+        if gone:
+            logger.warning("disks that were in use are missing: %s", ", ".join(gone))
+            progress.lossy = self._state.epoch
+        if disks != progress.disks:
+            progress.disks = disks
+            self.save_soon()
+
+    async def data_lost(self, epoch: int) -> None:
+        """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
+        notes = self._shared.notes
+        if notes.progress.ctime != self._state.ctime:
+            self._returning.fresh = True
+            notes.progress = Progress(ctime=self._state.ctime)
+            notes.forget_removals()
+        notes.progress.lossy = max(notes.progress.lossy, epoch)
+        await self._executor.run(notes.save)
+        self._index.forget()
