@@ -10,6 +10,7 @@ import trio
 from sheepdog.client.management import NotPermitted, Scope, SheepTooOld
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError
 from sheepdog.model.schedule import Schedule
+from sheepdog.modules import TextFormat
 from sheepdog.plugins import installed_modules
 from sheepdog.wire import commands
 
@@ -65,6 +66,35 @@ def test_the_sample_module():
             await channel.send(Later.do, {"volume": "disk", "tag": "t", "scope": Scope(prefix="d").pack()})
         with pytest.raises(InvalidParameters, match="its own command"):
             await one.send_command(commands.Set(changes=[["module:sample", b"wishes/x", "{}", None]]))
+
+    run(scenario, setup="init")
+
+
+def test_tables_in_a_format_of_their_own():
+    """Two tables of a module keep their rows apart, and only an essential one grows when the settings are full."""
+    heard = []
+
+    def load(context):
+        numbers = TextFormat(str, lambda text: int(text) if text.isdigit() else None)
+        plain, essential = context.table("plain", numbers), context.table("essential", numbers, essential=True)
+        plain.follow(heard.append)
+        return plain, essential
+
+    async def scenario(simulation):
+        await cluster(simulation, {"counts": load})
+        controls = [node.sheep.control for node in simulation.nodes]
+        settings, (plain, essential) = controls[0].settings, controls[0].modules.loaded["counts"]
+        heard.clear()
+        await settings.change([plain.change(b"\xff", 1), plain.change(b"bad", "x"), essential.change(b"other", 2)])
+        assert plain.items() == [(b"\xff", 1)] and set(heard) == set(plain.rows) == {b"\xff", b"bad"}
+        assert settings.text("module:counts", b"essential/other") == "2"
+
+        for control in controls:
+            control.settings.bytes_max = settings.size_bytes
+        await settings.change([essential.change(b"other", 20)])
+        with pytest.raises(InvalidParameters, match="are limited"):
+            await settings.change([plain.change(b"\xff", 10)])
+        assert (essential.get(b"other"), plain.get(b"\xff")) == (20, 1)
 
     run(scenario, setup="init")
 

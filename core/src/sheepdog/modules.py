@@ -2,15 +2,15 @@
 
 These names are provisional: release 1.4 may still change them.
 
-``dog`` and the management API read the rows of our own modules too, so core declares their formats: ``subjects`` names
-the tables, and ``host_rules``, ``schedule_rules`` and ``trash_rules`` read and check their rows.
+``dog`` and the management API read the rows of our own modules too, so the names and formats that they share with
+them are in core: ``subjects`` has the names, and ``host_rules``, ``schedule_rules`` and ``trash_rules`` the formats.
 """
 
 from sheepdog.contracts.command_fields import U32, Answer, Command
 from sheepdog.contracts.modules.context import ClusterView, Finding, ModuleContext
 from sheepdog.contracts.modules.hosts import Awaited, Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs, Kind, Progress, Records, Work
-from sheepdog.contracts.modules.tables import Table, Tables
+from sheepdog.contracts.modules.tables import Table, Tables, TextFormat, TextTable
 from sheepdog.contracts.modules.volumes import Catalog, HeldLock, KnownVids, ListedVdi, Placement, Sizes
 from sheepdog.model import hosts as host_rules
 from sheepdog.model import labels
@@ -91,6 +91,8 @@ __all__ = [
     "Table",
     "Tables",
     "TenantHosts",
+    "TextFormat",
+    "TextTable",
     "Trashed",
     "Work",
     "check_name",

@@ -321,7 +321,7 @@ class Control:
             placement=NodePlacement(self._room, self._switch, self.classes, self.codings, self._data.contents),
             member=NodeMember(self.membership, self._data.backend, self._rows, self.health.ask_all, clock),
             _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _features=self.features,
-            _spawn=self._spawn, _dog=options.run_dog,
+            _essential=self.settings.essential, _spawn=self._spawn, _dog=options.run_dog,
         )  # fmt: skip
         self.modules = Modules(options.modules, context, self.settings, self.commands)
 

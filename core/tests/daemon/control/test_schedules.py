@@ -53,7 +53,8 @@ class Care(Schedules):
     def __init__(self, world, control, clock, run_dog):
         self._world = world
         runner = SimpleNamespace(leads=lambda: control.membership.oldest, add=lambda kind: None)
-        context = replace(control.modules._context, jobs=runner, services=SimpleNamespace(clock=clock), _dog=run_dog)
+        services = SimpleNamespace(clock=clock)
+        context = replace(control.modules._context, name="schedules", jobs=runner, services=services, _dog=run_dog)
         super().__init__(context)
 
     async def look(self):

@@ -17,7 +17,6 @@ from sheepdog.modules import (
     DONE,
     FAILED,
     FULL,
-    Change,
     JobRecord,
     Kind,
     ModuleContext,
@@ -28,9 +27,9 @@ from sheepdog.modules import (
     Survey,
     Work,
     host_rules,
-    subjects,
     unsafe,
 )
+from sheepdog_module_hosts.tables import HostTables
 
 logger = logging.getLogger(__name__)
 
@@ -47,18 +46,19 @@ class DiskDrains(Kind):
 
     name = "disk drain"
 
-    def __init__(self, context: ModuleContext) -> None:
+    def __init__(self, context: ModuleContext, tables: HostTables) -> None:
         self._state = context.state
         self._settings = context.tables
+        self._table = tables.disk_drains
         self._surveyor = context.hosts
         self._member = context.member
         self._jobs = context.jobs
         context.jobs.add(self)
-        context.tables.follow(subjects.DRAINING_DISK, lambda _: context.jobs.wake())
+        self._table.follow(lambda _: context.jobs.wake())
 
     def path(self, node: NodeId) -> str:
         """The path of the node's disk that is being drained; empty for none."""
-        return self._settings.text(subjects.DRAINING_DISK, node.text.encode()) or ""
+        return self._table.get(node.text.encode()) or ""
 
     async def begin(self, nodes: list[Node], path: str) -> Node:
         """Returns the one of the nodes that has the disk and will drain it. The caller holds the cluster-wide lock.
@@ -70,7 +70,7 @@ class DiskDrains(Kind):
         if not self.path(node.id):
             path = path.rstrip("/") or "/"
             started = self._jobs.records.started(self.name, _work(node.id, path))
-            await self._settings.change([Change(subjects.DRAINING_DISK, node.id.text.encode(), path), started])
+            await self._settings.change([self._table.change(node.id.text.encode(), path), started])
         return node
 
     async def plan(self, nodes: list[Node], path: str) -> tuple[Node, SpacePlan]:
@@ -109,14 +109,12 @@ class DiskDrains(Kind):
         """Cancels the drain. The disk stores its share again, unless it has been unplugged already."""
         path = path.rstrip("/") or "/"
         if owners := [node for node in nodes if self.path(node.id) == path]:
-            await self._settings.change(
-                [Change(subjects.DRAINING_DISK, node.id.text.encode(), None) for node in owners]
-            )
+            await self._settings.change([self._table.change(node.id.text.encode(), None) for node in owners])
 
     # ---- the job, which the node itself runs
 
     def wanted(self) -> list[Work]:
-        names = (host_rules.split_host(name.decode()) for name in self._settings.of(subjects.DRAINING_DISK))
+        names = (host_rules.split_host(name.decode()) for name in self._table.rows)
         nodes = [NodeId.of(host, port or 0) for host, port in names]
         return [_work(node, self.path(node)) for node in nodes]
 
@@ -125,7 +123,7 @@ class DiskDrains(Kind):
 
     async def cancel(self, number: str) -> None:
         if (work := self.find(number)) is not None:
-            await self._settings.change([Change(subjects.DRAINING_DISK, work.target.encode(), None)])
+            await self._settings.change([self._table.change(work.target.encode(), None)])
 
     async def step(self, work: Work, progress: Progress) -> None:
         """Returns when the disk is out of use, or the setting no longer names it."""
@@ -133,7 +131,7 @@ class DiskDrains(Kind):
         member, name, path = self._member, work.target.encode(), self.path(self._state.me.id)
         if not path:
             return
-        version = self._settings.of(subjects.DRAINING_DISK)[name].version
+        version = self._table.rows[name].version
         if self._can_leave(path):
             logger.info("draining the disk %s", path)
             try:
@@ -147,7 +145,7 @@ class DiskDrains(Kind):
             await member.drain_disk(None)
         if self.path(self._state.me.id) == path:
             ended = self._jobs.records.ended(self.name, work, self._outcome(path))
-            await self._settings.change([Change(subjects.DRAINING_DISK, name, None, version), ended])
+            await self._settings.change([self._table.change(name, None, version), ended])
 
     def _outcome(self, path: str) -> Outcome:
         if path in self._member.failed_disks():

@@ -20,8 +20,6 @@ from sheepdog.modules import (
     BY_OPERATOR,
     CANCELLED,
     DONE,
-    ZONES_MAX,
-    Change,
     Feature,
     JobRecord,
     Kind,
@@ -35,6 +33,7 @@ from sheepdog.modules import (
     subjects,
     unsafe,
 )
+from sheepdog_module_hosts.tables import HostTables
 
 logger = logging.getLogger(__name__)
 
@@ -53,22 +52,22 @@ class HostDrains(Kind):
     name = "drain"
     at_once = 64
 
-    def __init__(self, context: ModuleContext) -> None:
+    def __init__(self, context: ModuleContext, tables: HostTables) -> None:
         self._context = context
         self._state = context.state
         self._settings = context.tables
+        self._table = tables.drains
         self._surveyor = context.hosts
         self._member = context.member
         self._jobs = context.jobs
         self._announcing = False
         context.jobs.add(self)
-        context.tables.follow(subjects.DRAINING, lambda _: self._changed())
+        self._table.follow(lambda _: self._changed())
         context.state.observe(self._changed)
 
     def zones(self, node: NodeId) -> int:
         """The ``drain_zones`` that the node should announce; 0 if it is not to be drained."""
-        text = self._settings.text(subjects.DRAINING, node.text.encode()) or ""
-        return min(int(text), ZONES_MAX) if text.isascii() and text.isdigit() else 0
+        return self._table.get(node.text.encode()) or 0
 
     async def begin(self, nodes: Collection[Node], away: Collection[NodeId]) -> None:
         """Starts to drain the nodes. The caller holds the cluster-wide lock.
@@ -84,9 +83,7 @@ class HostDrains(Kind):
         await self._context.require(Feature.DRAIN)
         self._surveyor.check_unchanged(survey)
         started = [self._jobs.records.started(self.name, _work(node.id.text)) for node in nodes]
-        await self._settings.change(
-            [*(Change(subjects.DRAINING, node.id.text.encode(), str(zones)) for node in nodes), *started]
-        )
+        await self._settings.change([*(self._table.change(node.id.text.encode(), zones) for node in nodes), *started])
 
     async def plan(self, nodes: Collection[Node], away: Collection[NodeId]) -> tuple[Survey, SpacePlan]:
         """Makes the checks of ``begin``, and returns what they have found."""
@@ -108,12 +105,12 @@ class HostDrains(Kind):
 
     async def end(self, nodes: Collection[Node]) -> None:
         """Cancels the drain, so that the nodes store their share again."""
-        await self._settings.change([Change(subjects.DRAINING, node.id.text.encode(), None) for node in nodes])
+        await self._settings.change([self._table.change(node.id.text.encode(), None) for node in nodes])
 
     # ---- the job
 
     def wanted(self) -> list[Work]:
-        return [_work(name.decode(errors="replace")) for name in self._settings.of(subjects.DRAINING)]
+        return [_work(name.decode(errors="replace")) for name in self._table.rows]
 
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
         ring = self._state.ring
@@ -132,7 +129,7 @@ class HostDrains(Kind):
     async def cancel(self, number: str) -> None:
         async with self._context.lock():
             if (work := self.find(number)) is not None:
-                await self._settings.change([Change(subjects.DRAINING, work.target.encode(), None)])
+                await self._settings.change([self._table.change(work.target.encode(), None)])
 
     # ---- on the node itself
 

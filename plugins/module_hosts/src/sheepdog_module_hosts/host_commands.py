@@ -15,6 +15,7 @@ from sheepdog_module_hosts.disk_draining import DiskDrains
 from sheepdog_module_hosts.draining import HostDrains
 from sheepdog_module_hosts.maintenance import HostMaintenance
 from sheepdog_module_hosts.removal import HostRemoval
+from sheepdog_module_hosts.tables import HostTables
 
 
 class HostCommands:
@@ -26,10 +27,11 @@ class HostCommands:
         self._settings = context.tables
         self._surveyor = context.hosts
         self._member = context.member
-        self._maintenance = HostMaintenance(context)
-        self._drains = HostDrains(context)
-        self._disk_drains = DiskDrains(context)
-        self._removal = HostRemoval(context)
+        tables = HostTables(context)
+        self._maintenance = HostMaintenance(context, tables)
+        self._drains = HostDrains(context, tables)
+        self._disk_drains = DiskDrains(context, tables)
+        self._removal = HostRemoval(context, tables)
         context.add_facts(self.facts)
         context.add_command(commands.NodeStates, self._list)
         context.add_command(commands.Maintenance, self._set_maintenance)

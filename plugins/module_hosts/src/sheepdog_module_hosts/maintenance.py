@@ -17,15 +17,14 @@ import anyio
 from sheepdog.api import InvalidParameters, Node, NodeId, SheepdogError, plural
 from sheepdog.modules import (
     Awaited,
-    Change,
     Maintenance,
     ModuleContext,
     Survey,
     host_rules,
     node_names,
-    subjects,
     unsafe,
 )
+from sheepdog_module_hosts.tables import HostTables
 
 logger = logging.getLogger(__name__)
 
@@ -44,16 +43,17 @@ class _Entry:
 class HostMaintenance:
     """The nodes that are in maintenance, as one sheep knows them."""
 
-    def __init__(self, context: ModuleContext) -> None:
+    def __init__(self, context: ModuleContext, tables: HostTables) -> None:
         self._context = context
         self._state = context.state
         self._settings = context.tables
+        self._table = tables.maintenance
         self._surveyor = context.hosts
         self._member = context.member
         self._clock = context.services.clock
         self._entries: dict[bytes, _Entry] = {}
         self._watching = False
-        context.tables.follow(subjects.MAINTENANCE, self._changed)
+        self._table.follow(self._changed)
 
     def nodes(self) -> dict[NodeId, Node]:
         """The nodes in maintenance, with their records from when it began."""
@@ -78,12 +78,14 @@ class HostMaintenance:
             )
         await self._check(nodes)
         began = int(self._clock.time())
-        await self._settings.change([_change(node.id, Maintenance(node, began, duration_s).pack()) for node in nodes])
+        await self._settings.change(
+            [self._table.change(node.id.text.encode(), Maintenance(node, began, duration_s)) for node in nodes]
+        )
         logger.info("maintenance of %s begins, for %d s", node_names(nodes), duration_s)
 
     async def end(self, nodes: Collection[Node]) -> None:
         """Ends the maintenance of the nodes. Recovery no longer waits for those that are absent."""
-        await self._settings.change([_change(node.id, None) for node in nodes])
+        await self._settings.change([self._table.change(node.id.text.encode(), None) for node in nodes])
 
     async def _check(self, nodes: Collection[Node]) -> None:
         planned = self.nodes()
@@ -105,10 +107,10 @@ class HostMaintenance:
         # After a total outage, settings also change when the members bring in those that they have stored.
         witnessed = name is not None and self._state.settings_complete
         before, self._entries = self._entries, {}
-        for key, setting in self._settings.of(subjects.MAINTENANCE).items():
+        for key, setting in self._table.rows.items():
             if key in before and before[key].version == setting.version:
                 self._entries[key] = before[key]
-            elif (found := Maintenance.unpack(setting.text or "")) is not None:
+            elif (found := self._table.get(key)) is not None:
                 left_s = found.duration_s if witnessed else found.left_s(self._clock.time())
                 awaited = Awaited(found.node, self._clock.monotonic() + left_s)
                 self._entries[key] = _Entry(awaited, setting.version, witnessed)
@@ -123,7 +125,7 @@ class HostMaintenance:
             await anyio.sleep(POLL_S)
             now_s = self._clock.monotonic()
             expired = [
-                Change(subjects.MAINTENANCE, name, None, entry.version)  # not if an operator has just extended it
+                self._table.change(name, None, entry.version)  # not if an operator has just extended it
                 for name, entry in self._entries.items()
                 if entry.awaited.until_s <= now_s and (entry.witnessed or self._member.oldest)
             ]
@@ -134,10 +136,6 @@ class HostMaintenance:
                 except SheepdogError as error:
                     logger.debug("the maintenance was not ended by this sheep: %s", error)
         self._watching = False
-
-
-def _change(node: NodeId, text: str | None) -> Change:
-    return Change(subjects.MAINTENANCE, node.text.encode(), text)
 
 
 def _quorum_obstacle(survey: Survey, gone: Collection[NodeId]) -> str | None:

@@ -11,6 +11,7 @@ from collections.abc import Collection
 
 from sheepdog.api import InvalidParameters, Node, NodeId, plural
 from sheepdog.modules import Change, ModuleContext, Survey, host_rules, node_names, subjects, unsafe
+from sheepdog_module_hosts.tables import HostTables
 
 logger = logging.getLogger(__name__)
 
@@ -18,9 +19,10 @@ logger = logging.getLogger(__name__)
 class HostRemoval:
     """Checks and records a removal. The node itself keeps removed nodes out."""
 
-    def __init__(self, context: ModuleContext) -> None:
+    def __init__(self, context: ModuleContext, tables: HostTables) -> None:
         self._state = context.state
         self._settings = context.tables
+        self._tables = tables
         self._surveyor = context.hosts
         self._member = context.member
 
@@ -141,9 +143,6 @@ class HostRemoval:
         return [
             *(Change(subjects.REMOVED, name, "removed") for name in gone),
             *(Change(subjects.REVOKED, key.encode(), "") for key in revoked),
-            *(
-                Change(one, name, None)
-                for one in (subjects.MAINTENANCE, subjects.DRAINING, subjects.DRAINING_DISK, subjects.HOST)
-                for name in gone
-            ),
+            *self._tables.removals(gone),
+            *(Change(subjects.HOST, name, None) for name in gone),
         ]

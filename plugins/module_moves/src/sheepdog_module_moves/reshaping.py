@@ -34,6 +34,7 @@ from sheepdog.modules import (
     Outcome,
     Progress,
     Result,
+    TextFormat,
     Work,
     class_name,
     commands,
@@ -60,8 +61,12 @@ class Reshaping(Kind):
         self._jobs = context.jobs
         self._checks = MoveChecks(context)
         self._recorded = 0  # the epoch in which the inodes of moved volumes were checked
-        self._settings.follow(subjects.MOVING, self._moves_changed)
-        self._settings.follow(subjects.FLATTENING, lambda _: self._jobs.wake())
+        self._tables = {
+            subject: context.table(subject, TextFormat(Intent.pack, Intent.unpack))
+            for subject in (subjects.MOVING, subjects.FLATTENING)
+        }
+        self._tables[subjects.MOVING].follow(self._moves_changed)
+        self._tables[subjects.FLATTENING].follow(lambda _: self._jobs.wake())
         self._jobs.add(self)
         context.add_command(commands.Recode, partial(self._start, subjects.MOVING))
         context.add_command(commands.Flatten, partial(self._start, subjects.FLATTENING))
@@ -74,9 +79,8 @@ class Reshaping(Kind):
         """By token, the subject and name of each setting, and what it says."""
         return {
             intent.token: (subject, name, intent)
-            for subject in (subjects.MOVING, subjects.FLATTENING)
-            for name, setting in self._settings.of(subject).items()
-            if (intent := Intent.unpack(setting.text))
+            for subject, table in self._tables.items()
+            for name, intent in table.items()
         }
 
     def _moves_changed(self, name: bytes | None) -> None:
@@ -95,7 +99,7 @@ class Reshaping(Kind):
     # ---- commands
 
     def _intent(self, subject: str, name: bytes) -> Intent | None:
-        return Intent.unpack(self._settings.text(subject, name))
+        return self._tables[subject].get(name)
 
     def _wanted(self, subject: str, command: commands.Reshape) -> CopyPolicy | None:
         try:
@@ -150,7 +154,7 @@ class Reshaping(Kind):
             changes = [] if intent is None else [self._ended(header.name, intent, Outcome(CANCELLED, why))]
             intent = Intent.new(self._context.services.random.getrandbits(48), wanted, former)
             changes.append(self._jobs.records.started(self.name, self._work(header.name, intent)))
-            await self._settings.change_even_if_full([Change(subject, header.name, intent.pack()), *changes])
+            await self._settings.change_even_if_full([self._tables[subject].change(header.name, intent), *changes])
         await self._renew(lock, found, wanted)
         return {"id": intent.job_id, "what": intent.job_text(header.name)}
 
@@ -175,7 +179,7 @@ class Reshaping(Kind):
             running = self._intent(subjects.FLATTENING, name)
             if running is not None:
                 ended = self._ended(name, running, Outcome(CANCELLED, BY_OPERATOR))
-                await self._settings.change_even_if_full([Change(subjects.FLATTENING, name, None), ended])
+                await self._settings.change_even_if_full([self._tables[subjects.FLATTENING].change(name, None), ended])
         await self._context.barrier()
         return {"cancelled": running is not None}
 
@@ -251,9 +255,9 @@ class Reshaping(Kind):
         async with self._context.lock() as lock:
             now = await self._catalog.lookup(lock, name)
             not_rolled_back = self._state.vdis.descends(now.vid, working.vdi_id)
-            if self._settings.text(subject, name) == intent.pack() and not_rolled_back:
+            if self._tables[subject].text(name) == intent.pack() and not_rolled_back:
                 await self._settings.change_even_if_full(
-                    [Change(subject, name, None), self._ended(name, intent, Outcome(DONE))]
+                    [self._tables[subject].change(name, None), self._ended(name, intent, Outcome(DONE))]
                 )
                 logger.info("the %s has finished", intent.job_text(name))
 

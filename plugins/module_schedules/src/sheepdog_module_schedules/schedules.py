@@ -23,7 +23,6 @@ from sheepdog.modules import (
     DONE,
     FAILED,
     Answer,
-    Change,
     Kind,
     ListedVdi,
     ModuleContext,
@@ -32,6 +31,7 @@ from sheepdog.modules import (
     Run,
     Schedule,
     Scope,
+    TextFormat,
     Work,
     decode_name,
     encode_name,
@@ -56,6 +56,9 @@ COMMANDS_MAX = 4  # that run at the same time
 ERROR_MAX = 500
 FAILING_MAX = 20  # schedules in one health report
 
+SCHEDULES = TextFormat(Schedule.pack, schedule_rules.unpack_schedule)
+RUNS = TextFormat(Run.pack, schedule_rules.unpack_run)
+
 Key: TypeAlias = tuple[str, bytes]  # subject and name of the setting
 
 Step: TypeAlias = Callable[[Progress], Awaitable[Outcome | None]]
@@ -75,7 +78,7 @@ class Schedules(Kind):
     recurs = True
 
     def __init__(self, context: ModuleContext) -> None:
-        self._settings = settings = context.tables
+        self._settings = context.tables
         self._catalog = context.catalog
         self._jobs = context.jobs
         self._leads = context.jobs.leads
@@ -90,9 +93,11 @@ class Schedules(Kind):
         self._failing: dict[Key, str] = {}
         context.jobs.add(self)
         context.add_facts(self._facts)
-        for subject in (subjects.SCHEDULE, subjects.TASK):
-            settings.follow(subject, self._changed)
-            settings.follow(subject + subjects.RUN, partial(self._ran, subject))
+        self._tables = {subject: context.table(subject, SCHEDULES) for subject in (subjects.SCHEDULE, subjects.TASK)}
+        self._last_runs = {subject: context.table(subject + subjects.RUN, RUNS) for subject in self._tables}
+        for subject, table in self._tables.items():
+            table.follow(self._changed)
+            self._last_runs[subject].follow(partial(self._ran, subject))
 
     def _changed(self, name: bytes | None) -> None:
         self._schedules = None
@@ -102,7 +107,7 @@ class Schedules(Kind):
         """The record of a run has changed."""
         if name is None:
             self._failing = {key: why for key, why in self._failing.items() if key[0] != subject}
-        runs = self._settings.of(subject + subjects.RUN)
+        runs = self._last_runs[subject].rows
         for key in [(subject, name)] if name is not None else [(subject, one) for one in runs]:
             if error := self._last_run(*key).error:
                 self._failing[key] = error
@@ -110,14 +115,14 @@ class Schedules(Kind):
                 self._failing.pop(key, None)
 
     def _last_run(self, subject: str, name: bytes) -> Run:
-        return schedule_rules.unpack_run(self._settings.text(subject + subjects.RUN, name))
+        return self._last_runs[subject].get(name) or Run()
 
     def failing(self) -> Mapping[str, str]:
         """The operator's schedules whose last run failed, and why. Tenants' failures do not affect the health."""
         return {
             decode_name(name): why
             for (subject, name), why in self._failing.items()
-            if (text := self._settings.text(subject, name)) and not _is_tenants(text)
+            if (text := self._tables[subject].text(name)) and not _is_tenants(text)
         }
 
     async def _facts(self) -> Answer:
@@ -126,7 +131,7 @@ class Schedules(Kind):
     async def look(self) -> None:
         """Finds what is due."""
         self._runs = {number: run for number, run in self._runs.items() if number in self._running}
-        if not (self._settings.of(subjects.SCHEDULE) or self._settings.of(subjects.TASK)) or not self._leads():
+        if not any(table.rows for table in self._tables.values()) or not self._leads():
             self._schedules = None  # reload later, because another leader may run schedules meanwhile
             return
         now = self._clock.time()
@@ -179,15 +184,15 @@ class Schedules(Kind):
         """Loads all schedules, and computes from their last runs when each is due next."""
         schedules: dict[Key, Schedule] = {}
         self._due = {}
-        settings = [
-            (subject, name) for subject in (subjects.SCHEDULE, subjects.TASK) for name in self._settings.of(subject)
-        ]
+        settings = [(subject, name) for subject, table in self._tables.items() for name in table.rows]
         for number, (subject, name) in enumerate(settings, 1):
             try:
-                schedule = schedule_rules.unpack_schedule(self._settings.text(subject, name) or "")
+                schedule = self._tables[subject].get(name)
             except ProtocolError as error:
                 logger.warning("schedule %s: %s", decode_name(name), error)
                 continue
+            if schedule is None:
+                continue  # it was removed meanwhile
             schedules[subject, name] = schedule
             done, last = max(self._last_run(subject, name).due, schedule.since), schedule.last(now)
             following = done if now < done < now + STEP_S else now
@@ -199,13 +204,13 @@ class Schedules(Kind):
     async def _ended(self, key: Key, schedule: Schedule, now: float, error: str, retry_s: float = RETRY_S) -> None:
         """Records the result of a run, and when the next one is due."""
         subject, name = key
-        if name not in self._settings.of(subject):
+        if name not in self._tables[subject].rows:
             return  # the schedule was removed meanwhile
         due = self._last_run(subject, name).due if error else schedule.last(now)
         now = min(now, self._clock.time())  # the clock may have been set back while a command ran
         self._due[key] = now + retry_s if error else schedule.next(now)
         run = Run(due, self._clock.time(), error.encode(errors="backslashreplace").decode()[:ERROR_MAX])
-        await self._settings.change([Change(subject + subjects.RUN, name, run.pack())])
+        await self._settings.change([self._last_runs[subject].change(name, run)])
 
     # ---- commands
 

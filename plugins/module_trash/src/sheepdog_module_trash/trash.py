@@ -33,6 +33,7 @@ from sheepdog.modules import (
     Outcome,
     Progress,
     TenantHosts,
+    TextFormat,
     Trashed,
     Work,
     check_name,
@@ -67,6 +68,13 @@ class Trash(Kind):
         self._catalog = context.catalog
         self._state = context.state
         self._settings = context.tables
+        # All are essential, because the operator must be able to delete volumes when the settings are full.
+        self._retention = context.table(
+            subjects.TRASH_RETENTION, TextFormat[int](str, trash_rules.retention_of), essential=True
+        )
+        self._entries = context.table(subjects.TRASHED, TextFormat(Trashed.pack, Trashed.unpack), essential=True)
+        self._intents = context.table(subjects.TRASHING, TextFormat[str](str, str), essential=True)
+        self._kept = context.table(subjects.TRASHED_SETTING, TextFormat[str](str, str), essential=True)
         self._expired: list[Trashed] = []
         context.jobs.add(self)
         context.catalog.before_deletion(self.take)
@@ -80,7 +88,7 @@ class Trash(Kind):
         return {"trashed": sum(entry.vid not in self._state.vdis.deleted for entry in self._records())}
 
     def _records(self) -> list[Trashed]:
-        return [entry for one in self._settings.of(subjects.TRASHED).values() if (entry := Trashed.unpack(one.text))]
+        return [entry for _, entry in self._entries.items()]
 
     async def set_retention(self, command: commands.TrashRetention) -> Answer:
         seconds = command.seconds
@@ -90,7 +98,7 @@ class Trash(Kind):
             raise InvalidParameters("a cluster that was formatted with --recyclevid cannot have a trash")
         if seconds:
             await self._context.require(Feature.TRASH)
-        await self._settings.change([Change(subjects.TRASH_RETENTION, b"", str(seconds) if seconds else None)])
+        await self._settings.change([self._retention.change(b"", seconds or None)])
         await self._context.barrier()
         return {}
 
@@ -102,7 +110,7 @@ class Trash(Kind):
         :raises InvalidParameters: the trash cannot hold this volume.
         """
         await self._settings.complete()
-        header, retention_s = found.header, trash_rules.retention_of(self._settings.text(subjects.TRASH_RETENTION, b""))
+        header, retention_s = found.header, self._retention.get(b"")
         if (
             not retention_s
             or header is None
@@ -118,7 +126,7 @@ class Trash(Kind):
         size_bytes = await self._catalog.guest_bytes(header)
         now = round(median_high(await self._context.member.clocks()))
         entry = Trashed(identity, decode_name(name), size_bytes, now, now + retention_s, vid)
-        if earlier := Trashed.unpack(self._settings.text(subjects.TRASHED, identity.encode())):
+        if earlier := self._entries.get(identity.encode()):
             await self._purge(lock, earlier)  # an interrupted restore has left it
         kept = {subject: self._settings.text(subject, name) for subject in KEPT}
         released = self._released(identity, kept[subjects.ATTACHED])
@@ -126,11 +134,11 @@ class Trash(Kind):
             kept[subjects.ATTACHED] = Attachments().pack()  # no former host may write after a restore
         await self._settings.change_even_if_full(
             [
-                Change(subjects.TRASHED, identity.encode(), entry.pack()),
-                Change(subjects.TRASHING, name, identity),
+                self._entries.change(identity.encode(), entry),
+                self._intents.change(name, identity),
                 Change(subjects.RENAMED, trash_rules.stored_name(identity), pack_numbers([vid])),
                 *(
-                    Change(subjects.TRASHED_SETTING, trash_rules.setting_key(identity, subject), text)
+                    self._kept.change(trash_rules.setting_key(identity, subject), text)
                     for subject, text in kept.items()
                     if text
                 ),
@@ -154,16 +162,16 @@ class Trash(Kind):
         await self._catalog.retire(lock, entry.vid, name, target, entry.deleted)
 
     async def _end_intent(self, name: bytes) -> None:
-        await self._settings.change_even_if_full([Change(subjects.TRASHING, name, None)])
+        await self._settings.change_even_if_full([self._intents.change(name, None)])
 
     async def _finish_interrupted(self, lock: HeldLock) -> None:
-        for name, intent in list(self._settings.of(subjects.TRASHING).items()):
-            entry = Trashed.unpack(self._settings.text(subjects.TRASHED, (intent.text or "").encode()))
+        for name, intent in self._intents.items():
+            entry = self._entries.get(intent.encode())
             try:
                 if entry is not None:
                     logger.warning("completing the interrupted deletion of %s", entry.name)
                     await self._move(lock, entry)
-                await self._has_volume(lock, (intent.text or "").removeprefix(RESTORING))
+                await self._has_volume(lock, intent.removeprefix(RESTORING))
                 await self._end_intent(name)
             except SheepdogError as error:  # other operations must not wait for that
                 logger.warning("the deletion of %s cannot be completed yet: %s", decode_name(name), error)
@@ -175,7 +183,7 @@ class Trash(Kind):
         trash_rules.check_not_reserved(wanted)
         await self._settings.complete()
         async with self._context.lock() as lock:
-            entry = Trashed.unpack(self._settings.text(subjects.TRASHED, identity.encode()))
+            entry = self._entries.get(identity.encode())
             await self._catalog.lookup(lock, trash_rules.stored_name(identity))  # finishes an interrupted deletion
             if not await self._has_volume(lock, identity):
                 found = None if entry is None else await self._find(lock, entry)
@@ -204,7 +212,7 @@ class Trash(Kind):
         kept = [Change(one, name, self._settings.trashed_text(entry.id, one)) for one in KEPT]
         if schedule_rules.is_selector(encode_name(entry.name)):  # that schedule was not the volume's
             kept = [one._replace(text=None) if one.subject == subjects.SCHEDULE else one for one in kept]
-        ids = [Change(subjects.TRASHING, name, RESTORING + entry.id), Change(subjects.IDENTITY, name, entry.id)]
+        ids = [self._intents.change(name, RESTORING + entry.id), Change(subjects.IDENTITY, name, entry.id)]
         await self._settings.change_even_if_full([*ids, *kept])
         await self._catalog.continue_from(lock, replace(header, name=name), found)
         await self._end_intent(name)
@@ -212,7 +220,7 @@ class Trash(Kind):
     async def purge(self, command: commands.Purge) -> Answer:
         await self._settings.complete()
         async with self._context.lock() as lock:
-            entry = Trashed.unpack(self._settings.text(subjects.TRASHED, command.identity.encode()))
+            entry = self._entries.get(command.identity.encode())
             if entry is None:
                 return {"vid": 0}
             expect_vid(command.vid, entry.vid)
@@ -233,10 +241,13 @@ class Trash(Kind):
         found = await self._find(lock, entry)
         if found is not None:
             await self._catalog.delete(lock, found)
-        keys = [(subjects.TRASHED, entry.id.encode()), (subjects.RENAMED, trash_rules.stored_name(entry.id))]
-        keys += [(subjects.TRASHED_SETTING, trash_rules.setting_key(entry.id, subject)) for subject in KEPT]
+        removals = [
+            self._entries.change(entry.id.encode(), None),
+            Change(subjects.RENAMED, trash_rules.stored_name(entry.id), None),
+            *(self._kept.change(trash_rules.setting_key(entry.id, subject), None) for subject in KEPT),
+        ]
         await self._settings.change_even_if_full(
-            [Change(subject, name, None) for subject, name in keys if name in self._settings.of(subject)]
+            [one for one in removals if one.name in self._settings.of(one.subject)]
         )
         return 0 if found is None else entry.vid
 
@@ -244,7 +255,7 @@ class Trash(Kind):
 
     async def look(self) -> None:
         expired = []
-        if self._context.jobs.leads() and self._settings.of(subjects.TRASHED):
+        if self._context.jobs.leads() and self._entries.rows:
             now, deleted = median_low(await self._context.member.clocks()), self._state.vdis.deleted
             expired = [entry for entry in self._records() if entry.expires <= now or entry.vid in deleted]
         self._expired = expired
@@ -253,7 +264,7 @@ class Trash(Kind):
         return [EXPIRY] if self._expired else []
 
     def parts(self, number: str) -> list[Work]:
-        return [EXPIRY] if number == EXPIRY.id and self._settings.of(subjects.TRASHED) else []
+        return [EXPIRY] if number == EXPIRY.id and self._entries.rows else []
 
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
         expired = self._expired
@@ -262,7 +273,7 @@ class Trash(Kind):
             async with self._context.lock() as lock:
                 if self._context.jobs.is_postponed(work.id):
                     return None
-                if self._settings.text(subjects.TRASHED, entry.id.encode()) == entry.pack():
+                if self._entries.text(entry.id.encode()) == entry.pack():
                     logger.info("purging %s (id %s) from the trash", entry.name, entry.id)
                     await self._purge(lock, entry)
         self._expired = []

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar, overload
 
 from sheepdog.contracts.command_fields import Answer, Command
 from sheepdog.contracts.modules.hosts import Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs
-from sheepdog.contracts.modules.tables import T, Table, Tables
+from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
 from sheepdog.contracts.modules.volumes import Catalog, HeldLock, KnownVids, Placement
 from sheepdog.contracts.services import Services
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -69,8 +69,18 @@ class ModuleContext(Protocol):
     hosts: Hosts
     member: Member
 
-    def table(self, name: str, kind: type[T]) -> Table[T]:
-        """Returns a table of this module, whose records are dataclasses. Each change wakes the job runner."""
+    @overload
+    def table(self, name: str, kind: TextFormat[R], *, essential: bool = False) -> TextTable[R]: ...
+
+    @overload
+    def table(self, name: str, kind: type[T], *, essential: bool = False) -> Table[T]: ...
+
+    def table(self, name: str, kind: type[T] | TextFormat[R], *, essential: bool = False) -> Table[T] | TextTable[R]:
+        """Declares a table of this module, and returns it.
+
+        :param kind: a dataclass, which is stored as JSON, and each change of which wakes the job runner; or a format.
+        :param essential: its rows may use the reserve, so that the operator can still act when the settings are full.
+        """
 
     def add_command(self, kind: type[C], handler: Callable[[C], Awaitable[Answer]], /) -> None:
         """Makes the node answer that management command with ``await handler(command)``. Tenants cannot send it.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from sheepdog.model.settings import Change, Setting
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 T = TypeVar("T", bound="DataclassInstance")
+R = TypeVar("R")
 
 
 class Tables(Protocol):
@@ -116,3 +117,67 @@ class Table(Generic[T]):
         except (ValueError, TypeError, OverflowError, RecursionError):
             return None
         return self._kind(**known)
+
+
+@dataclass(frozen=True)
+class TextFormat(Generic[R]):
+    """How a module converts the records of a ``TextTable`` to and from the texts of its rows.
+
+    :param unpack: returns ``None`` for an invalid text. The reader of the table gets any exception that it raises.
+    """
+
+    pack: Callable[[R], str]
+    unpack: Callable[[str], R | None]
+
+
+class TextTable(Generic[R]):
+    """A table in a module's own format. Its keys are bytes, as the names of volumes are.
+
+    It parses a row only when the module reads it, so it also suits very many rows.
+    """
+
+    def __init__(self, tables: Tables, subject: str, text_format: TextFormat[R], prefix: str = "") -> None:
+        """:param prefix: the prefix of its row names, if several tables share the subject."""
+        self._tables = tables
+        self._subject = subject
+        self._format = text_format
+        self._prefix = prefix.encode()
+
+    @property
+    def rows(self) -> Mapping[bytes, Setting]:
+        """The version and the text of each row, by key. Do not await while iterating over them."""
+        rows, prefix = self._tables.of(self._subject), self._prefix
+        if not prefix:
+            return rows
+        return {name.removeprefix(prefix): row for name, row in rows.items() if name.startswith(prefix)}
+
+    def text(self, key: bytes) -> str | None:
+        """The text of one row."""
+        return self._tables.text(self._subject, self._prefix + key)
+
+    def get(self, key: bytes) -> R | None:
+        """The record of one row; ``None`` if there is no such row, or its text is invalid."""
+        text = self.text(key)
+        return None if text is None else self._format.unpack(text)
+
+    def items(self) -> list[tuple[bytes, R]]:
+        """The keys and records of all valid rows."""
+        return [(key, record) for key in self.rows if (record := self.get(key)) is not None]
+
+    def change(self, key: bytes, record: R | None, version: int | None = None) -> Change:
+        """The change that stores the record, or removes it.
+
+        :param version: as in ``Change``.
+        """
+        return Change(self._subject, self._prefix + key, None if record is None else self._format.pack(record), version)
+
+    def follow(self, changed: Callable[[bytes | None], None]) -> None:
+        """Calls ``changed(key)`` when that row changes, and ``changed(None)`` when all rows may have changed."""
+
+        def row_changed(name: bytes | None) -> None:
+            if name is None:
+                changed(None)
+            elif name.startswith(self._prefix):
+                changed(name.removeprefix(self._prefix))
+
+        self._tables.follow(self._subject, row_changed)

@@ -7,7 +7,7 @@ the command makes. That is how a tenant's share covers all commands, also later 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TypeAlias
@@ -24,10 +24,8 @@ Admission: TypeAlias = Callable[[int, int], Awaitable[int]]
 _ESSENTIAL = frozenset(
     {
         settings.TOKEN, settings.REVOKED, settings.LOCAL_ACCESS, settings.HOST_CERTIFICATES, settings.HOST_SECRETS,
-        settings.ATTACHED, settings.IDENTITY, settings.JOB, settings.HOST, settings.MAINTENANCE, settings.DRAINING,
-        settings.DRAINING_DISK, settings.REMOVED, settings.TRASH_RETENTION, settings.TRASHING, settings.TRASHED,
-        settings.TRASHED_SETTING, settings.RENAMED, settings.TENANT_HOSTS, settings.TENANT_RESTRICTED,
-        settings.TENANT_SHARE,
+        settings.ATTACHED, settings.IDENTITY, settings.JOB, settings.HOST, settings.REMOVED, settings.RENAMED,
+        settings.TENANT_HOSTS, settings.TENANT_RESTRICTED, settings.TENANT_SHARE,
     }
 )  # fmt: skip
 _ADMISSIONS: ContextVar[Sequence[Admission]] = ContextVar("admissions", default=())
@@ -50,9 +48,10 @@ async def ordinary(rows: int, size_bytes: int) -> int:
     return NONE
 
 
-async def reserve_for(changes: Sequence[Change], view: View) -> int:
+async def reserve_for(changes: Sequence[Change], view: View, of_modules: Collection[tuple[str, bytes]]) -> int:
     """The part of the reserve that these changes may use.
 
+    :param of_modules: see ``Settings.essential``.
     :raises SheepdogError: the admission refuses them.
     """
     rows = size_bytes = 0
@@ -61,7 +60,8 @@ async def reserve_for(changes: Sequence[Change], view: View) -> int:
         before = view.text(subject, name)
         growth = size_of(subject, name, text) - size_of(subject, name, before)
         rows, size_bytes = rows + (text is not None) - (before is not None), size_bytes + growth
-        essential = essential and (growth <= 0 or subject in _ESSENTIAL)
+        if essential and growth > 0 and subject not in _ESSENTIAL:
+            essential = any(subject == one and name.startswith(prefix) for one, prefix in of_modules)
     if (admissions := _ADMISSIONS.get()) and (rows > 0 or size_bytes > 0):
         return await admissions[0](rows, size_bytes)
     return ALL if essential else NONE

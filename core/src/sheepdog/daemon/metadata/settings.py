@@ -130,6 +130,8 @@ class Settings(MetadataKeeper):
         self._barrier = barrier
         self.bytes_max = TOTAL_BYTES_MAX
         """The room for all settings, without the reserve."""
+        self.essential: set[tuple[str, bytes]] = set()
+        """The subject and the prefix of the row names of each module's table that may use the reserve."""
         self._spawn = spawn
         self._view = state.settings
         self.recorded: list[Recorded] = []
@@ -244,7 +246,7 @@ class Settings(MetadataKeeper):
             if len(change.name) > NAME_BYTES_MAX or length > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
         await self.complete()  # else a file that is merged later could have higher versions
-        part = await reserve.reserve_for(changes, self._view)
+        part = await reserve.reserve_for(changes, self._view, self.essential)
         try:
             await self._sequencer.submit(SET, ctime=self._state.ctime, changes=list(map(list, changes)), reserve=part)
         except PayloadTooLarge:

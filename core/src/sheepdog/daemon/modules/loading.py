@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import TypeAlias
+from typing import TypeAlias, overload
 
 from sheepdog.contracts.command_fields import Answer, Command
 from sheepdog.contracts.modules.context import C, ClusterView, Finding, ModuleContext
 from sheepdog.contracts.modules.hosts import Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs
-from sheepdog.contracts.modules.tables import T, Table, Tables
+from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
 from sheepdog.contracts.modules.volumes import Catalog, Placement
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.catalog.commands import Commands
@@ -26,7 +26,7 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.jobs.runner import logging_errors
 from sheepdog.daemon.metadata.settings import Settings, lacks_module
 from sheepdog.errors import ConfigError
-from sheepdog.model.modules import OUR_MODULES, PREFIX, install_advice
+from sheepdog.model.modules import OUR_MODULES, RELEASED, install_advice, place_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.wire.commands import DECLARED, OF_MODULES
@@ -50,6 +50,7 @@ class Context:
     placement: Placement
     hosts: Hosts
     member: Member
+    _essential: set[tuple[str, bytes]]
     _commands: Commands
     _sequencer: Sequencer
     _barrier: Barrier
@@ -64,8 +65,19 @@ class Context:
         self.lock = self._sequencer.exclusive
         self.require = self._features.require
 
-    def table(self, name: str, kind: type[T]) -> Table[T]:
-        return Table(self.tables, PREFIX + self.name, kind, lambda _: self.jobs.wake(), f"{name}/")
+    @overload
+    def table(self, name: str, kind: TextFormat[R], *, essential: bool = False) -> TextTable[R]: ...
+
+    @overload
+    def table(self, name: str, kind: type[T], *, essential: bool = False) -> Table[T]: ...
+
+    def table(self, name: str, kind: type[T] | TextFormat[R], *, essential: bool = False) -> Table[T] | TextTable[R]:
+        subject, prefix = place_of(self.name, name)
+        if essential:
+            self._essential.add((subject, prefix.encode()))
+        if isinstance(kind, TextFormat):
+            return TextTable(self.tables, subject, kind, prefix)
+        return Table(self.tables, subject, kind, lambda _: self.jobs.wake(), prefix)
 
     def add_command(self, kind: type[C], handler: Callable[[C], Awaitable[Answer]], /) -> None:
         if self._commands.knows(kind.do):
@@ -109,8 +121,9 @@ class Modules:
         for command, module in OF_MODULES.items():
             if not commands.knows(command):
                 commands.add(DECLARED[command], partial(self._refuse, module))
-        if "trash" not in self.loaded:
-            commands.before_deletion.append(self._refuse_deletion)
+        for name, released in RELEASED.items():
+            if released.keeps_deleted and name not in self.loaded:
+                commands.before_deletion.append(partial(self._refuse_deletion, name))
         context.add_findings(self._lacking)
 
     @property
@@ -120,11 +133,11 @@ class Modules:
     async def _refuse(self, module: str, command: Command) -> Answer:
         raise lacks_module(self._me, module)
 
-    async def _refuse_deletion(self, lock: ClusterLock, found: LookupResult) -> bool:
-        """A deletion through this node would be permanent, although the cluster has a trash."""
+    async def _refuse_deletion(self, module: str, lock: ClusterLock, found: LookupResult) -> bool:
+        """A deletion through this node would be permanent, although the module would keep the volume."""
         await self._settings.complete()
-        if "trash" in self._settings.lacking_modules():
-            raise lacks_module(self._me, "trash")
+        if module in self._settings.lacking_modules():
+            raise lacks_module(self._me, module)
         return False
 
     def _lacking(self) -> Iterator[Finding]:
