@@ -1,6 +1,7 @@
 """Every job keeps its outcome, can be followed through any node, and never ends the daemon."""
 
 import logging
+from dataclasses import replace
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import is_data
 from sheepdog.model.jobs import STUCK_S
+from sheepdog.model.settings import MOVING, Change
 from sheepdog_module_moves.reshaping import Reshaping
 
 from .guests import BLOCK, MiB
@@ -129,6 +131,30 @@ def test_a_move_that_does_not_finish_is_no_success(monkeypatch, reason):
             await one.wait(job)
         await trio.sleep(60)
         assert (await one.get_job(job.id)).state == "cancelled" and await one.list_jobs() == []
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("has_goal", [True, False])
+def test_outcome_of_a_move_that_an_old_node_has_ended(monkeypatch, has_goal):
+    """Release 1.2 only removes the intent. The outcome follows from the redundancy, however long the name is."""
+    hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
+    name = "v" * 250
+
+    async def scenario(simulation):
+        one, control = await cluster(simulation), simulation.nodes[0].sheep.control
+        await one.create_volume(name, MiB)
+
+        async def state_without_intent(job, record):
+            running = control.jobs.records.change(job.id, record if has_goal else replace(record, goal=""))
+            await control.settings.change([Change(MOVING, name.encode(), None), running])
+            return (await one.get_job(job.id)).state
+
+        job = await one.move_volume(name, redundancy="2")
+        record = control.jobs.records.all[job.id]
+        assert await state_without_intent(job, record) == "done"
+        await one.move_volume(name, redundancy="2:1" if has_goal else "3")
+        assert await state_without_intent(job, record) == "cancelled"
 
     run(scenario, setup="init")
 

@@ -7,7 +7,7 @@ from importlib.resources import files
 import pytest
 import trio
 
-from sheepdog.client.management import NotPermitted, Scope, SheepTooOld
+from sheepdog.client.management import JobFailed, NotPermitted, Scope, SheepTooOld
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError
 from sheepdog.model.schedule import Schedule
 from sheepdog.modules import TextFormat
@@ -66,6 +66,27 @@ def test_the_sample_module():
             await channel.send(Later.do, {"volume": "disk", "tag": "t", "scope": Scope(prefix="d").pack()})
         with pytest.raises(InvalidParameters, match="its own command"):
             await one.send_command(commands.Set(changes=[["module:sample", b"wishes/x", "{}", None]]))
+
+    run(scenario, setup="init")
+
+
+def test_a_job_that_is_not_due_yet():
+    """A client can follow, await and cancel it at once. It does not start early, and the cluster stays healthy."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {"sample": SAMPLE["sheepdog_module"]})
+        began = trio.current_time()
+        job = (await one.send_command(Later(volume="disk", tag="soon", seconds=10)))["job"]
+        other = (await one.send_command(Later(volume="disk", tag="never", seconds=3600)))["job"]
+        now = await one.get_job(job)
+        assert (now.state, now.reason) == ("waiting", "it is not due yet")
+
+        assert (await one.wait(job)).state == "done" and 9 < trio.current_time() - began < 15
+        assert not any(found.severity for found in (await one.health()).problems)
+        await one.cancel_job(other)
+        with pytest.raises(JobFailed, match="was cancelled"):
+            await one.wait(other)
+        assert [found.tag for found in await one.list_snapshots("disk")] == ["soon"]
 
     run(scenario, setup="init")
 

@@ -15,6 +15,7 @@ BY_OPERATOR = "an operator has cancelled it"
 POSTPONED = f"{BY_OPERATOR}; it continues in a day, or with 'dog cluster jobs --resume'"
 DELETED = "the volume was deleted"
 REPLACED = "another move has replaced it"
+NOT_DUE = "it is not due yet"
 TROUBLES_MAX = 3  # the most troubled jobs that health names
 
 
@@ -31,6 +32,7 @@ class JobRecord:
 
     :param target: the id of its volume, or the address of its node; empty for the whole cluster.
     :param began: seconds since 1970, as ``ended`` is.
+    :param goal: a short text from which its kind can tell later whether it has succeeded. Release 1.3 records none.
     """
 
     kind: str = ""
@@ -41,6 +43,7 @@ class JobRecord:
     state: str = RUNNING
     reason: str = ""
     ended: float = 0.0
+    goal: str = ""
 
     @property
     def finished(self) -> bool:

@@ -6,7 +6,7 @@ from sheepdog.api import hookimpl
 from sheepdog.modules import ModuleContext
 from sheepdog_module_moves.reshaping import Reshaping
 
-SHEEPDOG_API = (1, 3)
+SHEEPDOG_API = (1, 4)
 
 
 @hookimpl

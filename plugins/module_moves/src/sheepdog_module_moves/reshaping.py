@@ -91,7 +91,9 @@ class Reshaping(Kind):
         self._placement.retain(self._intents().keys())
 
     def _work(self, name: bytes, intent: Intent) -> Work:
-        return Work(intent.job_id, intent.job_text(name), self._settings.text(subjects.IDENTITY, name) or "")
+        identity = self._settings.text(subjects.IDENTITY, name) or ""
+        goal = "" if intent.redundancy is None else str(intent.redundancy)
+        return Work(intent.job_id, intent.job_text(name), identity, goal=goal)
 
     def _ended(self, name: bytes, intent: Intent, outcome: Outcome) -> Change:
         return self._jobs.records.ended(self.name, self._work(name, intent), outcome)
@@ -217,8 +219,12 @@ class Reshaping(Kind):
         if not name:
             return Outcome(CANCELLED, DELETED)
         _, header = await self._catalog.find(name, b"", 0, incomplete=True)
-        reached = record.what.endswith(f" {CopyPolicy(header.nr_copies, header.copy_policy)}")
-        return Outcome(DONE) if reached or not number.startswith("move-") else Outcome(CANCELLED, REPLACED)
+        if record.goal:
+            reached = record.goal == str(CopyPolicy(header.nr_copies, header.copy_policy))
+        else:
+            # A flatten has no former redundancy. A move that release 1.3 has recorded must at least have left its own.
+            reached = self._checks.redundancy(header) != Intent(number.partition("-")[2], None).former
+        return Outcome(DONE) if reached else Outcome(CANCELLED, REPLACED)
 
     async def step(self, work: Work, progress: Progress) -> None:
         """One round."""

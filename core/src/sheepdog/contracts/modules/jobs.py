@@ -20,12 +20,16 @@ class Work(NamedTuple):
 
     :param target: as in ``JobRecord``.
     :param node: the node that runs it; ``None`` stands for the oldest member.
+    :param due: when it may start, in seconds since 1970. Until then it waits, and can be followed and cancelled.
+    :param goal: as in ``JobRecord``.
     """
 
     id: str
     what: str
     target: str = ""
     node: NodeId | None = None
+    due: float = 0.0
+    goal: str = ""
 
 
 @dataclass(slots=True)
@@ -83,7 +87,7 @@ class Kind:
         """Finds the work that has become due. The runner of every member calls this periodically."""
 
     def wanted(self) -> Iterable[Work]:
-        """All jobs that have not finished."""
+        """All jobs that have not finished, also those that are not due yet."""
         return ()
 
     def find(self, number: str) -> Work | None:

@@ -33,7 +33,7 @@ class JobRecords:
 
     def new(self, kind: str, work: Work) -> JobRecord:
         who = self._me if work.node is None else work.node.text
-        return JobRecord(kind, _shortened(work.what), work.target, who, self._clock.time())
+        return JobRecord(kind, _shortened(work.what), work.target, who, self._clock.time(), goal=_shortened(work.goal))
 
     def started(self, kind: str, work: Work) -> Change:
         return self.change(work.id, self.new(kind, work))

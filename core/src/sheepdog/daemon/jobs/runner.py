@@ -27,6 +27,7 @@ from sheepdog.model.jobs import (
     CANCELLED,
     DONE,
     FAILED,
+    NOT_DUE,
     RUNNING,
     STUCK,
     STUCK_S,
@@ -65,6 +66,7 @@ class Runner:
         self._state = state
         self._membership = membership
         self._settings = settings
+        self._clock = clock
         self._spawn = spawn
         self._places: dict[str, anyio.Semaphore] = {}
         self._active: dict[str, _Active] = {}
@@ -89,8 +91,8 @@ class Runner:
         self._wake.set()
 
     def offer(self, kind: Kind, work: Work) -> None:
-        """Starts a wanted job at once, if it is this node's."""
-        if kind.at_once and work.id not in self._active and self._is_ours(work) and not self._is_done(kind, work):
+        """Starts a wanted job at once, if it is this node's and is due."""
+        if kind.at_once and work.id not in self._active and self._may_run(kind, work):
             self._active[work.id] = _Active(kind, work, Progress())
             self._spawn(self._work, self._active[work.id])
 
@@ -118,6 +120,12 @@ class Runner:
         record = self.records.all[number]
         kind = self.kinds[record.kind]
         return None if kind.quiet or kind.recurs else replace(record, state=RUNNING, reason="", ended=0.0)
+
+    def _may_run(self, kind: Kind, work: Work) -> bool:
+        return self._is_ours(work) and self._is_due(work) and not self._is_done(kind, work)
+
+    def _is_due(self, work: Work) -> bool:
+        return not work.due or work.due <= self._clock.time()
 
     def _is_ours(self, work: Work) -> bool:
         if work.node is None:
@@ -224,7 +232,7 @@ class Runner:
 
     def _present(self, active: _Active) -> Work | None:
         work = active.kind.find(active.work.id)
-        return work if work is not None and self._is_ours(work) and not self._is_done(active.kind, work) else None
+        return work if work is not None and self._may_run(active.kind, work) else None
 
     async def _attempt(self, active: _Active) -> bool:
         """Runs one step, and pauses after an obstacle or a failure. Returns whether the job has an outcome."""
@@ -288,6 +296,7 @@ class Runner:
     def describe(self, kind: Kind, work: Work) -> dict[str, Any]:  # Any: what CBOR carries
         """An unfinished job, as a health report lists it."""
         record, active, reason = self.records.all.get(work.id), self._active.get(work.id), self._reason(work.id)
+        reason = reason or ("" if self._is_due(work) else NOT_DUE)
         progress = active.progress if active else Progress(running=not kind.at_once)
         failed = record is not None and record.state == FAILED and reason == record.reason
         what = work.what.encode(errors="backslashreplace").decode()

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from sheepdog.api import InvalidParameters, VdiExists, VdiNotFound, hookimpl
 from sheepdog.modules import CANCELLED, DONE, Answer, Command, Finding, Kind, ModuleContext, Outcome, Progress, Work
 
-SHEEPDOG_API = (1, 3)
+SHEEPDOG_API = (1, 4)
 
 
 class Later(Command):
@@ -35,7 +35,6 @@ class Wish:
 
 class LateSnapshots(Kind):
     name = "sample"
-    look_s = 1.0
 
     def __init__(self, context: ModuleContext) -> None:
         self._context = context
@@ -58,8 +57,8 @@ class LateSnapshots(Kind):
             yield Finding(f"snapshots that are planned: {count}", notice=True)
 
     def wanted(self) -> list[Work]:
-        now, wishes = self._context.services.clock.time(), self._wishes.records.items()
-        return [Work(number, f"snapshot of {wish.volume}") for number, wish in wishes if wish.due <= now]
+        wishes = self._wishes.records.items()
+        return [Work(number, f"snapshot of {wish.volume}", due=wish.due) for number, wish in wishes]
 
     async def step(self, work: Work, progress: Progress) -> None:
         wish, outcome = self._wishes.records[work.id], Outcome(DONE)
