@@ -203,7 +203,7 @@ def test_core_is_tested_alone():
         names = set()
         for node in parse(path).body:  # what stands deeper is met when it is asked for
             if isinstance(node, ast.ImportFrom) and node.level:
-                names |= wanted(path.parents[node.level - 1] / f"{node.module}.py")
+                names |= wanted(path.parents[node.level - 1] / f"{node.module.replace('.', '/')}.py")
             elif isinstance(node, ast.ImportFrom):
                 names.add(node.module)
             elif isinstance(node, ast.Import):
