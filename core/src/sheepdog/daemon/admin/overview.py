@@ -236,10 +236,10 @@ class ClusterOverview(Overview):
         vdis = state.vdis
         vids = [vid for vid in vdis.in_use if vid not in vdis.deleted and vid not in vdis.half_done]
         with anyio.fail_after(STALL_S + HEADER_S * len(vids)):
-            told = await self._headers.read(vids)
+            readable = await self._headers.read(vids)
         silent = []
         for vid in vids:
-            if vid not in told:
+            if vid not in readable:
                 try:
                     with anyio.fail_after(STALL_S):
                         await self._vdis.complete_header(vid)

@@ -65,15 +65,15 @@ class VolumeControl:
         known = await self._headers.read([vid for vid in vids if vid not in vdis.half_done])
         found = []
         for vid in vids:
-            told = known.get(vid)
-            if told is None:
+            listed = known.get(vid)
+            if listed is None:
                 try:
                     header = await self._vdis.complete_header(vid)
                 except SheepdogError:
                     continue
-                told = None if header is None else ListedVdi(vid, header)
-            if told is not None and not told.header.is_deleted:
-                found.append(told)
+                listed = None if header is None else ListedVdi(vid, header)
+            if listed is not None and not listed.header.is_deleted:
+                found.append(listed)
         return found
 
     async def create_hypervolume(self, name: bytes) -> None:

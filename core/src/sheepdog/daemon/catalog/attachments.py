@@ -255,8 +255,10 @@ class VolumeAttachments:
         return [(vid, host or self._state.me.id.host) for vid, host in opened if only_vid in (0, vid)]
 
     async def hosts(self, command: commands.Hosts) -> Fields:
-        told, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])), command.vid)
-        pairs = [pair for its in told.values() for pair in its] + self._hosts_here(command.vid)
+        answers, silent = await self._gather(
+            AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])), command.vid
+        )
+        pairs = [pair for its in answers.values() for pair in its] + self._hosts_here(command.vid)
         for known in self._state.vdis.with_locks():
             pairs += [(known.vid, node.host) for node in known.lock_owners]
         return {"silent": silent, **_page([pair for pair in pairs if command.vid in (0, pair[0])], command.after)}

@@ -99,11 +99,11 @@ class ObjectSearch:
             if response.result:
                 raise RequestError(f"{node.text} did not report its {self._kind.do}", result=response.result)
             answer = cbor2.loads(response.body)
-            told = answer.get("oids")
-            if not isinstance(told, list) or not all(isinstance(oid, int) for oid in told):
+            page = answer.get("oids")
+            if not isinstance(page, list) or not all(isinstance(oid, int) for oid in page):
                 raise ProtocolError(f"{node.text} sent an invalid list of {self._kind.do}")
-            found += told
-            if len(told) < AT_ONCE:
+            found += page
+            if len(page) < AT_ONCE:
                 return found, bool(answer.get("all"))
 
 

@@ -68,7 +68,7 @@ class Portals:
         self._asking = anyio.Lock()
         self._asked = -math.inf
         self._members: tuple[object, ...] = ()  # at that time
-        self._told: dict[NodeId, Sequence[str]] = {}
+        self._addresses: dict[NodeId, Sequence[str]] = {}
         self._silent: list[str] = []
         self._servers: list[Server] = []
         self.here: dict[str, None] = {}
@@ -98,8 +98,10 @@ class Portals:
         nodes = sorted((member.node for member in self._membership.members()), key=lambda node: node.id)
         answers = {**answers, self._state.me.id: list(self.here)}
         self._silent = [node.id.text for node in nodes if node.id not in answers]
-        self._told = {node.id: answers.get(node.id, self._told.get(node.id, ())) for node in nodes}
-        servers = [Server(node.id, node.zone, tuple(self._told[node.id])) for node in nodes if self._told[node.id]]
+        self._addresses = {node.id: answers.get(node.id, self._addresses.get(node.id, ())) for node in nodes}
+        servers = [
+            Server(node.id, node.zone, tuple(self._addresses[node.id])) for node in nodes if self._addresses[node.id]
+        ]
         if servers != self._servers:
             self._servers = servers
             self.revision += 1

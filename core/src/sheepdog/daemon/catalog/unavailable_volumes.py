@@ -118,12 +118,12 @@ class Absence:
         vids = list(islice(takewhile(bool, (vid for (vid,) in iter_unpack("<I", request.body))), VIDS_MAX + 1))
         if len(vids) > VIDS_MAX:
             raise InvalidParameters(f"at most {VIDS_MAX} vids can be asked for at once")
-        told = await self.away(vids)
-        return sized(request, cbor2.dumps({"volumes": [volume._asdict() for volume in told]}))
+        volumes = await self.away(vids)
+        return sized(request, cbor2.dumps({"volumes": [volume._asdict() for volume in volumes]}))
 
     async def away(self, vids: Sequence[int]) -> list[AbsentVdi]:
         """The reports on those of the volumes that are in this sheep's table."""
-        told = []
+        volumes = []
         rings: list[Ring] = []
         for vid in vids:
             known = self._state.vdis.get(vid)
@@ -131,7 +131,7 @@ class Absence:
                 continue
             rings = rings or await self._rings()
             away = self._away(vid, rings)
-            told.append(
+            volumes.append(
                 AbsentVdi(
                     vid=vid,
                     name=known.name,
@@ -144,7 +144,7 @@ class Absence:
                     away=away,
                 )
             )
-        return told
+        return volumes
 
     async def _rings(self) -> list[Ring]:
         epoch = self._state.epoch

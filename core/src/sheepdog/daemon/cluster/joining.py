@@ -69,7 +69,7 @@ class Joining(Epochs):
         self._transport, proof = services.transport, services.transport.proof
         self._speaks = messages.PLAIN if proof is None else messages.TLS | (0 if proof.needed else messages.PLAIN)
         self.known = known
-        self.on_unfinished: list[Callable[[tuple[Any, ...]], None]] = []  # told the half-done volumes of a joiner
+        self.on_unfinished: list[Callable[[tuple[Any, ...]], None]] = []  # get the unfinished volumes of a joiner
         self._peers = peers
         self._extras: dict[str, tuple[Export, Restore]] = {}
         self._returned_hooks: list[Callable[[NodeId, Sequence[VdiState]], None]] = []

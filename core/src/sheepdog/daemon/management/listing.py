@@ -265,10 +265,10 @@ class Listing:
 
     async def read(self, vids: Sequence[int]) -> Sequence[ListedVdi]:
         """The headers of those that are not deleted. One whose inode is unavailable has no time of creation."""
-        told = await self._headers.read(vids) if vids else {}
+        by_vid = await self._headers.read(vids) if vids else {}
         found = []
         for vid in vids:
-            vdi = told.get(vid)
+            vdi = by_vid.get(vid)
             if vdi is None and (known := self._live(vid)) is not None:
                 header = await self._header(known)
                 vdi = None if header is None else ListedVdi(vid, header)

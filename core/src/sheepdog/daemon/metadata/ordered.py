@@ -164,8 +164,8 @@ class OrderedSettings:
 
     def supersedes(self, greeting: Greeting) -> bool | None:
         """See ``MetadataKeeper``."""
-        told = (one.greeting for one in self._membership.members() if one.greeting.ctime == greeting.ctime)
-        ours = [starts for one in told if one.epoch == self._state.epoch and (starts := _starts(one)) is not None]
+        greetings = (one.greeting for one in self._membership.members() if one.greeting.ctime == greeting.ctime)
+        ours = [starts for one in greetings if one.epoch == self._state.epoch and (starts := _starts(one)) is not None]
         theirs = _starts(greeting)
         return None if theirs is None or not ours or theirs == max(ours) else theirs > max(ours)
 

@@ -132,14 +132,14 @@ class ClassicMaps(MapLeaseListener):
         new = memoryview(data)[: len(indexes) * MAP_ENTRY_BYTES].cast("I")
         late = [at for index in self._torn_among(vid, indexes) if new[at := index - indexes.start] == vid]
 
-        def told(result: int, entries: Any) -> None:  # Any: the bytes on success
+        def was_read(result: int, entries: Any) -> None:  # Any: the bytes on success
             if result or any(is_overlay_of(vid, memoryview(entries).cast("I")[at]) for at in late):
                 answer(result or Result.EIO, None)
             else:
                 go_on(answer)
 
         if late:
-            self._io.submit_read(inode_oid(vid), map_offset(indexes.start), new.nbytes, told)
+            self._io.submit_read(inode_oid(vid), map_offset(indexes.start), new.nbytes, was_read)
         else:
             go_on(answer)
 
@@ -225,7 +225,7 @@ class ClassicMaps(MapLeaseListener):
                 entry = vid.to_bytes(MAP_ENTRY_BYTES, "little")
                 self._io.submit_write(inode_oid(vid), map_offset(index), entry, mapped, wanted=leased)
 
-        def told(result: int, entry: Any) -> None:  # Any: the bytes on success
+        def was_read(result: int, entry: Any) -> None:  # Any: the bytes on success
             if result not in (Result.SUCCESS, Result.NO_OBJ):
                 done(result, None)  # the map decides what is copied, never the client's claim
                 return
@@ -248,7 +248,7 @@ class ClassicMaps(MapLeaseListener):
             create(source, done)
 
         if index < MAP_ENTRIES and self._uses[vid].flat:
-            self._io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, told)
+            self._io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, was_read)
         else:
             create(cow_oid, done)
 
