@@ -15,17 +15,16 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import absence, census, ceph, endurance, events, full_node, many_volumes, nvme, recovery, space
+from . import absence, census, ceph, events, full_node, main_table, many_volumes, nvme, recovery, space
 from .classic import classic_cluster
-from .fio import Cluster, Volume
+from .fio import Volume
 from .product import Sheepdog
-from .programs import BenchmarkError, Checkout, hosts
+from .programs import BenchmarkError, Checkout, hosts, system_disk, unmount
 from .rows import (
     CLASSIC_ROWS,
     FIO_ROWS,
     NVME_ROWS,
     S3_ROWS,
-    WIDE_ROWS,
     MiB,
     Plan,
     Row,
@@ -34,8 +33,9 @@ from .rows import (
     take_turns,
 )
 from .s3 import s3_bucket
-from .space import WideVolume
+from .sites import parse_systems, remove_sites
 
+MAIN_DEFAULTS = {"systems": "disk,ceph", "wide_size": main_table.WIDE_MIB, "keep": None, "no_restart": False}
 CODED = ["-c", "2:1"]
 VOLUME_OPTIONS = {
     "encrypted volume": ["--encrypted"],
@@ -51,7 +51,11 @@ class Bench:
     stack: ExitStack
     plan: Plan
     size_bytes: int
-    checkouts: Sequence[Path]
+    arguments: argparse.Namespace
+
+    @property
+    def checkouts(self) -> list[Path]:
+        return list(self.arguments.checkouts)
 
     def directory(self) -> Path:
         return Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
@@ -65,38 +69,29 @@ class Bench:
         return {one.name + " (again)" * (index > 0 and one.name == checkouts[0].name): one
                 for index, one in enumerate(checkouts)}  # fmt: skip
 
-    def ceph_cluster(self, size_bytes: int) -> ceph.Ceph:
-        ceph.check_installed()
-        directory = self.directory()
-        return ceph.Ceph(self.stack.enter_context(hosts(3)), directory, size_bytes)
-
-    def beside_ceph(self, *, coded: bool = False) -> dict[str, Volume]:
-        theirs, ours = self.ceph_cluster(self.size_bytes), self.sheepdog(Checkout())
-        return {
-            "Sheepdog": Volume(ours, "bench", self.size_bytes, CODED if coded else ()),
-            "Ceph": Volume(theirs, "bench", self.size_bytes, theirs.add_coded_pool() if coded else ()),
-        }
-
-    def ceph(self) -> str:
-        """Sheepdog beside Ceph RBD"""
-        return side_by_side(take_turns(self.beside_ceph(), self.plan))
-
-    def endurance(self) -> str:
-        """long and shared loads beside Ceph RBD, or for the named checkouts"""
-        return endurance.measure(self.of_checkouts() if self.checkouts else self.beside_ceph(), self.plan)
+    def main(self) -> dict[str, str]:
+        """the main table: a separate data disk, full objects and a restart, beside Ceph RBD or other releases"""
+        arguments = self.arguments
+        kinds, top = parse_systems(arguments.systems), arguments.keep
+        if top is None:
+            top = Path(tempfile.mkdtemp(prefix="bench-"))
+            self.stack.callback(remove_sites, top)
+        else:
+            self.stack.callback(print, f"to remove the clusters: python -m benchmarks remove {top}", file=sys.stderr)
+        setup = main_table.Setup(top, kinds, self.size_bytes, arguments.wide_size * MiB, not arguments.no_restart)
+        return main_table.measure(setup, self.plan)
 
     def erasure(self) -> str:
         """a 2:1 volume beside an erasure-coded pool of Ceph, or for the named checkouts"""
-        volumes = self.of_checkouts(options=CODED) if self.checkouts else self.beside_ceph(coded=True)
-        return side_by_side(take_turns(volumes, self.plan))
-
-    def wide(self) -> str:
-        """requests all over a large volume beside Ceph RBD, or for the named checkouts"""
-        clusters: dict[str, Cluster] = {name: self.sheepdog(one) for name, one in self.named_checkouts().items()}
-        if not self.checkouts:
-            clusters["Ceph"] = self.ceph_cluster(self.size_bytes // 256)
-        volumes = {name: WideVolume(one, "bench", self.size_bytes) for name, one in clusters.items()}
-        events.let_rest(self.size_bytes)
+        if self.checkouts:
+            return side_by_side(take_turns(self.of_checkouts(options=CODED), self.plan))
+        ceph.check_installed()
+        directory = self.directory()
+        theirs = ceph.Ceph(self.stack.enter_context(hosts(3)), directory, self.size_bytes)
+        volumes = {
+            "Sheepdog": Volume(self.sheepdog(Checkout()), "bench", self.size_bytes, CODED),
+            "Ceph": Volume(theirs, "bench", self.size_bytes, theirs.add_coded_pool()),
+        }
         return side_by_side(take_turns(volumes, self.plan))
 
     def of_checkouts(self, host_count: int = 3, options: Sequence[str] = ()) -> dict[str, Volume]:
@@ -105,13 +100,9 @@ class Bench:
             for name, one in self.named_checkouts().items()
         }
 
-    def product(self, host_count: int = 3) -> str:
-        """the same rows without Ceph, or for two checkouts"""
-        return side_by_side(take_turns(self.of_checkouts(host_count), self.plan))
-
     def clones(self) -> str:
         """writes to a new clone on more hosts than replicas, also for two checkouts"""
-        return self.product(host_count=6)
+        return side_by_side(take_turns(self.of_checkouts(host_count=6), self.plan))
 
     def options(self) -> str:
         """options of the cluster and of volumes, relative to the defaults"""
@@ -166,8 +157,12 @@ class Bench:
         return events.measure(self.sheepdog(Checkout(), host_count=events.HOSTS, spare=1), self.size_bytes)
 
     def node(self) -> str:
-        """the memory and the start of one node with very many objects"""
-        return full_node.measure(self.sheepdog(Checkout(), host_count=full_node.HOSTS, spare=1), self.size_bytes)
+        """the memory and the start of one node with very many full objects"""
+        directory = self.directory()
+        self.stack.callback(unmount, directory)
+        network = self.stack.enter_context(hosts(full_node.HOSTS))
+        cluster = Sheepdog(network, directory, Checkout(), spare=1, system=system_disk(directory))
+        return full_node.measure(cluster, self.size_bytes, self.plan.seconds)
 
     def volumes(self) -> str:
         """commands among many volumes and snapshots; each volume has 1 MiB of the size"""
@@ -192,24 +187,22 @@ class Bench:
 
 @dataclass(frozen=True)
 class Subcommand:
-    """A measurement and its defaults, which are those of the published tables."""
+    """A measurement and its defaults, which are those of the published tables. Several tables come by their names."""
 
-    measure: Callable[[Bench], str]
+    measure: Callable[[Bench], str | dict[str, str]]
     rows: Sequence[Row]
     size_mib: int
     seconds: float = 2
     default_rows: str | None = None
     takes_checkouts: bool = False
+    rounds: int = 3
 
 
 SUBCOMMANDS = {
-    "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
-    "endurance": Subcommand(Bench.endurance, endurance.ROWS, 1024, 10, takes_checkouts=True),
+    "main": Subcommand(Bench.main, main_table.ROWS, 2048, 10, main_table.DEFAULT_ROWS, rounds=1),
     "erasure": Subcommand(
         Bench.erasure, FIO_ROWS, 512, default_rows="w1,w16,r1,r16,mix16,w1m,r1m", takes_checkouts=True
     ),
-    "wide": Subcommand(Bench.wide, WIDE_ROWS, 256 * 1024, 5, takes_checkouts=True),
-    "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "clones": Subcommand(Bench.clones, FIO_ROWS, 1024, default_rows="snap,clone", takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
     "nvme": Subcommand(Bench.nvme, NVME_ROWS, 256, 1),
@@ -221,16 +214,14 @@ SUBCOMMANDS = {
     "memory": Subcommand(Bench.memory, (), 400 * 1024),
     "census": Subcommand(Bench.census, (), 1000 * 1024),
     "events": Subcommand(Bench.events, (), 1024 * 1024),
-    "node": Subcommand(Bench.node, (), 4096 * 1024),
+    "node": Subcommand(Bench.node, (), 4096 * 1024, 60),
     "volumes": Subcommand(Bench.volumes, (), 5000),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
 PUBLISHED = (
-    "ceph",
-    "endurance",
+    "main",
     "erasure",
-    "wide",
     "clones",
     "options",
     "nvme",
@@ -253,32 +244,59 @@ def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
     return number
 
 
+def add_main_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--systems",
+        default=MAIN_DEFAULTS["systems"],
+        help="some of disk (Sheepdog with --disk), plain (without it) and ceph; disk@PATH and plain@PATH run another "
+        "checkout or directory of programs; the ratios divide the first by each other one (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--wide-size",
+        type=positive(int),
+        default=MAIN_DEFAULTS["wide_size"],
+        metavar="MIB",
+        help="of the wide volume, a multiple of 4 (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="DIRECTORY",
+        help="leave the clusters running there; the next such command restarts them and reuses their volumes",
+    )
+    parser.add_argument("--no-restart", action="store_true", help="use kept clusters as they run")
+
+
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.set_defaults(rows=None, attach=None, checkouts=[])
+    parser.set_defaults(rows=None, attach=None, checkouts=[], size=None, **MAIN_DEFAULTS)
     common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--rounds", type=positive(int), default=3, help="of each row (default: 3)")
+    common.add_argument("--rounds", type=positive(int), help="of each row (default: 3, and 1 for main)")
     common.add_argument("--seconds", type=positive(float), help="of each load")
     common.add_argument("--size", type=positive(int), metavar="MIB", help="of the volume, a multiple of 4")
     common.add_argument("--update", type=Path, metavar="PAGE", help="also replace the table in this Markdown file")
     subparsers = parser.add_subparsers(dest="name", required=True)
     for name, subcommand in SUBCOMMANDS.items():
         sub = subparsers.add_parser(name, parents=[common], help=subcommand.measure.__doc__)
+        if name == "main":
+            add_main_options(sub)
         if subcommand.takes_checkouts:
             sub.add_argument("checkouts", nargs="*", type=Path, help="the changed source tree, then the baseline")
         if subcommand.rows:
-            sub.add_argument("--rows", help="some of " + ",".join(row.name for row in subcommand.rows))
+            sub.add_argument("--rows", help="all, or some of " + ",".join(row.name for row in subcommand.rows))
             sub.add_argument(
                 "--attach",
                 metavar="COMMAND",
                 help="a profiler to run for each server during each load; {pid}, {server} and {row} are replaced",
             )
     subparsers.add_parser("all", parents=[common], help=f"every published table: {', '.join(PUBLISHED)}")
+    remove = subparsers.add_parser("remove", help="stop and delete the clusters that main --keep has left")
+    remove.add_argument("directory", type=Path)
     arguments = parser.parse_args()
     if len(arguments.checkouts) > 2:
         parser.error("name at most two checkouts")
-    if arguments.size and arguments.size % 4:
-        parser.error("--size must be a multiple of 4")
+    if (arguments.size or 0) % 4 or arguments.wide_size % 4:
+        parser.error("a size must be a multiple of 4")
     return arguments
 
 
@@ -286,7 +304,7 @@ def choose_rows(subcommand: Subcommand, names: str | None) -> list[Row]:
     known = {row.name: row for row in subcommand.rows}
     names = names or subcommand.default_rows
     try:
-        return [known[name] for name in (names.split(",") if names else known)]
+        return [known[name] for name in (names.split(",") if names and names != "all" else known)]
     except KeyError as error:
         raise BenchmarkError(f"there is no row {error}; choose from {','.join(known)}") from None
 
@@ -300,21 +318,36 @@ def update_page(page: Path, name: str, table: str) -> None:
     page.write_text(text)
 
 
+def remove_kept(directory: Path) -> int:
+    try:
+        if remove_sites(directory):
+            return 0
+        raise BenchmarkError(f"{directory} has no kept cluster; name the directory of main --keep")
+    except (BenchmarkError, OSError) as error:
+        print(f"benchmarks remove: {error}", file=sys.stderr)
+        return 1
+
+
 def main() -> int:
     arguments = parse_arguments()
+    if arguments.name == "remove":
+        return remove_kept(arguments.directory)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters are stopped
     status = 0
     for name in PUBLISHED if arguments.name == "all" else [arguments.name]:
         subcommand = SUBCOMMANDS[name]
         try:
             rows = choose_rows(subcommand, arguments.rows)
-            plan = Plan(rows, arguments.rounds, arguments.seconds or subcommand.seconds, arguments.attach)
+            rounds, seconds = arguments.rounds or subcommand.rounds, arguments.seconds or subcommand.seconds
+            plan = Plan(rows, rounds, seconds, arguments.attach)
             size_bytes = (arguments.size or subcommand.size_mib) * MiB
             with ExitStack() as stack:
-                table = subcommand.measure(Bench(stack, plan, size_bytes, arguments.checkouts))
-            print(f"## {name}\n\n{table}", flush=True)
-            if arguments.update:
-                update_page(arguments.update, name, table)
+                result = subcommand.measure(Bench(stack, plan, size_bytes, arguments))
+            tables = {name: result} if isinstance(result, str) else result
+            for title, table in tables.items():
+                print(f"## {title}\n\n{table}", flush=True)
+            for title, table in tables.items() if arguments.update else ():
+                update_page(arguments.update, title, table)
         except (BenchmarkError, OSError) as error:
             print(f"benchmarks {name}: {error}", file=sys.stderr)
             status = 1

@@ -6,18 +6,19 @@ telemetry is off, and the hosts have no route to the outside.
 
 from __future__ import annotations
 
-import os
+import json
 import shutil
+import signal
 import subprocess
+import time
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
 from sheepdog.testing.processes.network import Network
 
 from .fio import Cluster
-from .programs import BenchmarkError, run
+from .programs import BenchmarkError, kill_host, run, wait_for
 from .rows import GiB, MiB
 
 PROGRAMS = ("ceph", "rbd", "monmaptool", "ceph-mon", "ceph-mgr", "ceph-osd")
@@ -58,17 +59,20 @@ def check_installed() -> None:
 
 
 class Ceph(Cluster):
-    """A pool with three replicas and room for a volume of ``volume_bytes``."""
+    """A pool with three replicas and room for a volume of ``volume_bytes``.
 
-    def __init__(self, network: Network, directory: Path, volume_bytes: int) -> None:
+    The block files of the OSDs lie in ``directory``. All other files lie in ``system``, if that is given.
+    """
+
+    def __init__(self, network: Network, directory: Path, volume_bytes: int, system: Path | None = None) -> None:
         super().__init__(network, directory)
+        disks, directory = directory, system or directory
         self._config = directory / "ceph.conf"
         fsid, host, disk_bytes = uuid.uuid4(), network.host(0), volume_bytes + 3 * GiB
         monitor = f"[v2:{host}:3300/0]"
         self._config.write_text(
             CONFIG.format(fsid=fsid, monitor=monitor, host=host, directory=directory, disk_bytes=disk_bytes)
         )
-        os.environ["CEPH_CONF"] = str(self._config)  # fio's rbd engine has no option for it
         for name in ("mon.a", "mgr.x", "run"):
             (directory / name).mkdir()
         self._tool("monmaptool", "--create", "--addv", "a", monitor, "--fsid", fsid, directory / "monmap")
@@ -76,8 +80,9 @@ class Ceph(Cluster):
         self._start(0, "ceph-mon", "a")
         self._start(0, "ceph-mgr", "x")
         for index in range(network.count):
-            osd_uuid, disk = uuid.uuid4(), directory / f"osd.{index}" / "block"
-            disk.parent.mkdir()
+            osd_uuid, disk = uuid.uuid4(), disks / f"block{index}"
+            (directory / f"osd.{index}").mkdir()
+            (directory / f"osd.{index}" / "block").symlink_to(disk)
             # Written once, so that Ceph does not pay for the file system's allocation.
             run("dd", "if=/dev/zero", f"of={disk}", "bs=4M", f"count={disk_bytes // (4 * MiB)}", "oflag=direct")
             self._tool("ceph", "osd", "new", osd_uuid, index)
@@ -93,14 +98,34 @@ class Ceph(Cluster):
         self._tool("ceph", "osd", "pool", "set", "coded", "allow_ec_overwrites", "true")
         return ["--data-pool", "coded"]
 
-    def _tool(self, program: str, *words: object) -> None:
-        run(*self.network.command(0), program, "-c", self._config, *words)
+    def _tool(self, program: str, *words: object) -> str:
+        return run(*self.network.command(0), program, "-c", self._config, *words)
 
     def _start(self, host: int, program: str, name: str) -> None:
         command = [*self.network.command(host), program, "-c", str(self._config), "-i", name]
         # The daemon forks, and would keep a pipe open.
         if subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=False).returncode:
             raise BenchmarkError(f"{program} did not start")
+
+    def stop(self) -> None:
+        for index in reversed(range(self.network.count)):  # an OSD tells the monitor that it ends
+            kill_host(self.network, index, signal.SIGTERM)
+
+    def start(self) -> None:
+        def clean() -> bool:
+            time.sleep(1)
+            status = json.loads(self._tool("ceph", "pg", "stat", "--format", "json"))
+            states = status.get("pg_summary", status)["num_pg_by_state"]
+            return [state["name"] for state in states] == ["active+clean"]
+
+        self._start(0, "ceph-mon", "a")
+        self._start(0, "ceph-mgr", "x")
+        for index in range(self.network.count):
+            self._start(index, "ceph-osd", str(index))
+        wait_for(clean, "Ceph did not become clean")
+
+    def client(self) -> list[str]:
+        return [*super().client(), "env", f"CEPH_CONF={self._config}"]  # fio's rbd engine has no option for it
 
     def fio_options(self, volume: str) -> list[str]:
         return ["--ioengine=rbd", "--pool=rbd", f"--rbdname={volume}", "--clientname=admin"]
@@ -114,8 +139,8 @@ class Ceph(Cluster):
     def delete(self, volume: str) -> None:
         self._tool("rbd", "rm", "--no-progress", f"rbd/{volume}")
 
-    @contextmanager
-    def snapshot(self, volume: str, tag: str) -> Iterator[None]:
+    def take_snapshot(self, volume: str, tag: str) -> None:
         self._tool("rbd", "snap", "create", "--no-progress", f"rbd/{volume}@{tag}")
-        yield
+
+    def delete_snapshot(self, volume: str, tag: str) -> None:
         self._tool("rbd", "snap", "rm", "--no-progress", f"rbd/{volume}@{tag}")

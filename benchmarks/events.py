@@ -33,7 +33,7 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
     cluster.create("small", OBJECT_BYTES)
     touch_objects(cluster, "big", size_bytes)
     cluster.dog("vdi", "snapshot", "-s", "first", "big")
-    let_rest(size_bytes)
+    _let_rest(size_bytes)
 
     def restart(how: signal.Signals) -> None:
         kill_host(cluster.network, 2, how)
@@ -68,7 +68,7 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
     return markdown([f"{TITLES[0]}, {objects:,} objects", *TITLES[1:]], [*lines, commands], 1)
 
 
-def let_rest(size_bytes: int) -> None:
+def _let_rest(size_bytes: int) -> None:
     """Waits until the objects of a new volume are idle, unless it is too small for a real measurement."""
     time.sleep(QUIET_S if size_bytes >= 1000 * OBJECT_BYTES else 0)
 

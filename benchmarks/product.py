@@ -6,8 +6,9 @@ import re
 import signal
 import time
 import tomllib
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from sheepdog.testing.processes.network import Network
@@ -17,25 +18,44 @@ from .programs import BenchmarkError, Checkout, kill_host, run, wait_for
 
 
 class Sheepdog(Cluster):
-    """One sheep on each host, except on the last ``spare`` ones."""
+    """One sheep on each host, except on the last ``spare`` ones.
+
+    With ``system``, the base directories lie there, and each sheep gets a ``--disk`` below ``directory``.
+    """
 
     def __init__(
-        self, network: Network, directory: Path, checkout: Checkout, init_options: Sequence[str] = (), spare: int = 0
+        self,
+        network: Network,
+        directory: Path,
+        checkout: Checkout,
+        init_options: Sequence[str] = (),
+        spare: int = 0,
+        *,
+        system: Path | None = None,
     ) -> None:
         super().__init__(network, directory)
-        self.checkout = checkout
+        self.checkout, self._system = checkout, system
+        self.members: list[int] = []
         self._token = re.findall(r"sheep1_\S+", self._set_up(0, "init", *init_options))[0]
         for index in range(1, network.count - spare):
             self.join(index)
         self.nbd: str = tomllib.loads(self._config(0).read_text())["nbd"].partition(",")[0]
 
     def data_directory(self, index: int) -> Path:
-        return self.directory / f"data{index}"
+        return (self._system or self.directory) / f"data{index}"
+
+    def disk(self, index: int) -> Path:
+        """The objects of a host lie below this directory."""
+        return self.directory / f"disk{index}" if self._system else self.data_directory(index)
 
     def _config(self, index: int) -> Path:
         return self.directory / f"config{index}" / "sheep.toml"
 
     def _set_up(self, index: int, verb: str, *words: str) -> str:
+        self.members.append(index)
+        if self._system:
+            self.disk(index).mkdir()
+            words = ("--disk", str(self.disk(index)), *words)
         return run(
             *self.network.command(index), self.checkout.sheep, verb, "--address", self.network.host(index),
             "--directory", self.data_directory(index), "--config", self._config(index), "--no-service", "--yes", *words,
@@ -50,11 +70,28 @@ class Sheepdog(Cluster):
         command = self.network.command(index)
         run(*command, self.checkout.sheep, "--config", self._config(index), environment=self.checkout.environment)
 
-    def stop_scrubbing(self, index: int, *, until_healthy: bool = True) -> None:
-        """Restarts the sheep of a host without its scrub, which would begin after ten minutes."""
-        kill_host(self.network, index, signal.SIGTERM)
+    def stop(self) -> None:
+        try:
+            self.dog("cluster", "shutdown")
+        except BenchmarkError:  # some or all sheep have ended
+            for index in self.members:
+                kill_host(self.network, index, signal.SIGTERM)
+        wait_for(lambda: not self.pids(), "the sheep did not end")
+
+    def start(self) -> None:
+        with ThreadPoolExecutor(len(self.members)) as pool:
+            list(pool.map(self.restart, self.members))
+        self.wait_healthy(pause_s=1)
+
+    def configure_no_scrub(self, index: int) -> None:
+        """From its next start on, the sheep runs no scrub, which would begin after ten minutes."""
         with self._config(index).open("a") as config:
             config.write('scrub = "interval=0"\n')
+
+    def stop_scrubbing(self, index: int, *, until_healthy: bool = True) -> None:
+        """Restarts the sheep of a host without its scrub."""
+        kill_host(self.network, index, signal.SIGTERM)
+        self.configure_no_scrub(index)
         self.restart(index)
         if until_healthy:
             self.wait_healthy(pause_s=1)
@@ -98,8 +135,8 @@ class Sheepdog(Cluster):
     def delete(self, volume: str) -> None:
         self.dog("vdi", "delete", volume)
 
-    @contextmanager
-    def snapshot(self, volume: str, tag: str) -> Iterator[None]:
+    def take_snapshot(self, volume: str, tag: str) -> None:
         self.dog("vdi", "snapshot", "-s", tag, volume)
-        yield
+
+    def delete_snapshot(self, volume: str, tag: str) -> None:
         self.dog("vdi", "delete", "-s", tag, volume)

@@ -18,6 +18,7 @@ from sheepdog.testing.processes.network import Network, why_not
 
 TIMEOUT_S = 1200
 POLL_S = 0.05
+SYSTEM = "system"  # the mount point of a system disk
 _clock_of_process = ctypes.CDLL(None).clock_getcpuclockid
 
 
@@ -25,12 +26,12 @@ class BenchmarkError(Exception):
     """A measurement cannot be made. The message says why."""
 
 
-def run(*words: object, environment: Mapping[str, str] | None = None) -> str:
+def run(*words: object, environment: Mapping[str, str] | None = None, timeout_s: float = TIMEOUT_S) -> str:
     """The standard output of a command that succeeded."""
     command = [str(word) for word in words]
     try:
         done = subprocess.run(
-            command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, env=environment
+            command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=timeout_s, env=environment
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise BenchmarkError(str(error)) from None
@@ -48,7 +49,7 @@ def wait_for(condition: Callable[[], bool], failure: str) -> None:
 
 
 class Checkout:
-    """The ``sheep`` and ``dog`` of one source tree; without a path, those of this interpreter.
+    """The ``sheep`` and ``dog`` of one source tree or directory of programs; without a path, those of this interpreter.
 
     A tree with a ``.venv`` runs in that environment. Any other tree runs in this one, with its own sources first on
     the path and its own C extensions.
@@ -56,19 +57,44 @@ class Checkout:
 
     def __init__(self, path: Path | None = None) -> None:
         self.name = "Sheepdog" if path is None else str(path)
-        self.environment = dict(os.environ)
+        self._variables: dict[str, str] = {}
         programs = Path(sys.executable).parent
-        if path is not None:
+        if path is not None and (path / "sheep").is_file() and (path / "dog").is_file():
+            programs = path.resolve()
+        elif path is not None:
             path = path.resolve()
             if not (path / "core" / "src").is_dir():
-                raise BenchmarkError(f"{path} has no core/src; name a checkout of Sheepdog")
+                raise BenchmarkError(f"{path} has no core/src; name a checkout, or a directory with sheep and dog")
             sources = [source for pattern in ("core/src", "cli/src", "plugins/*/src") for source in path.glob(pattern)]
-            self.environment["PYTHONPATH"] = os.pathsep.join(map(str, sources))
+            self._variables["PYTHONPATH"] = os.pathsep.join(map(str, sources))
             if (path / ".venv" / "bin" / "sheep").exists():
                 programs = path / ".venv" / "bin"
             else:
                 run(sys.executable, path / "core" / "native" / "build.py", path / "core")
         self.sheep, self.dog = programs / "sheep", programs / "dog"
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return os.environ | self._variables
+
+
+def system_disk(directory: Path) -> Path:
+    """Mounts a new file system below ``directory``, and returns its top. ``unmount(directory)`` removes it."""
+    image, top = directory / "system.img", directory / SYSTEM
+    top.mkdir()
+    run("truncate", "-s", "8G", image)
+    run("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", image)
+    device = run("losetup", "--find", "--show", "--direct-io=on", image).strip()
+    try:
+        run("mount", device, top)
+    finally:
+        run("losetup", "--detach", device)  # a mounted device stays until it is unmounted
+    return top
+
+
+def unmount(directory: Path) -> None:
+    if os.path.ismount(directory / SYSTEM):
+        run("umount", "--lazy", directory / SYSTEM)
 
 
 @contextmanager
@@ -110,6 +136,15 @@ def cpu_s(pids: Iterable[int]) -> float:
             raise BenchmarkError(f"server process {pid} ended during the measurement")
         total += time.clock_gettime(clock.value)
     return total
+
+
+def threads_s(pids: Iterable[int]) -> dict[Path, float]:
+    """The CPU time of each thread so far."""
+    used_s = {}
+    for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
+        with suppress(OSError):  # it has ended
+            used_s[thread] = int((thread / "schedstat").read_text().split()[0]) / 1e9
+    return used_s
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from statistics import median
 from typing import Literal, Protocol
 
@@ -40,7 +40,6 @@ FIO_ROWS = (
     Row("snap", "4 KiB random writes after a snapshot", "randwrite", 4 * KiB, 16, "snapshotted"),
     Row("clone", "4 KiB random writes to a new clone", "randwrite", 4 * KiB, 16, "cloned"),
 )
-WIDE_ROWS = tuple(replace(row, align_bytes=OBJECT_BYTES) for row in FIO_ROWS if row.name in ("w1", "w16", "r1", "r16"))
 CLASSIC_ROWS = (
     *(row for row in FIO_ROWS if row.name in ("w1", "w16", "w64", "r1", "r16", "w64k")),
     Row("w4m", "4 MiB random writes", "randwrite", 4 * MiB, 4),
@@ -58,11 +57,16 @@ S3_ROWS = (
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The result of one load. ``cpu_us`` is the CPU time of all servers for one request."""
+    """The result of one load. ``cpu_us`` is the CPU time of all servers for one request.
+
+    Only loads of fio have the longest request, and ``thread_us``, which is the busiest thread's part of ``cpu_us``.
+    """
 
     per_second: float
     p99_ms: float
     cpu_us: float
+    longest_ms: float = 0
+    thread_us: float = 0
 
     def cells(self) -> list[str]:
         return [significant(self.per_second), significant(self.p99_ms), significant(self.cpu_us)]
@@ -70,12 +74,17 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to measure, and for how long. ``attach`` is the command of a profiler."""
+    """What to measure, and for how long. ``attach`` is the command of a profiler.
+
+    With ``cold``, every load begins with an empty page cache, reads cannot fill it, and the CPU time includes the work
+    that the servers do after the load.
+    """
 
     rows: Sequence[Row]
     rounds: int
     seconds: float
     attach: str | None = None
+    cold: bool = False
 
 
 class System(Protocol):
@@ -97,7 +106,7 @@ def take_turns(systems: Mapping[str, System], plan: Plan) -> Results:
             for name in systems
         }
         progress = ("{}: {} /s, p99 {} ms, CPU {} µs".format(name, *one.cells()) for name, one in results[row].items())
-        print(f"{row.name:6}", " | ".join(progress), file=sys.stderr, flush=True)
+        print(f"{row.name:9}", " | ".join(progress), file=sys.stderr, flush=True)
     return results
 
 
@@ -113,19 +122,24 @@ def markdown(head: Sequence[str], lines: Sequence[Sequence[str]], text_columns: 
     return "".join(f"| {' | '.join(cells)} |\n" for cells in (head, rule, *lines))
 
 
-def side_by_side(results: Results) -> str:
-    """Rate, p99 and CPU of one or two systems; for two, also the first one's rate divided by the second one's."""
+def side_by_side(results: Results, *, cpu_ratios: bool = False) -> str:
+    """Rate, p99 and CPU of each system, and the first one's rate divided by that of each other one."""
     head, lines = ["row", "load", "depth"], []
-    names = list(next(iter(results.values())))
+    first, *others = names = list(next(iter(results.values())))
+    ratios = {"rates": "per_second"} | ({"CPU": "cpu_us"} if cpu_ratios else {})
     for name in names:
         head += [f"{name}: requests/s", "p99, ms", "CPU, µs"]
+    head += [f"ratio of {title}" + f" to {name}" * (len(others) > 1) for name in others for title in ratios]
     for row, samples in results.items():
         line = [f"`{row.name}`", row.title, str(row.depth)]
         line += [cell for sample in samples.values() for cell in sample.cells()]
-        if len(names) == 2:
-            line.append(significant(samples[names[0]].per_second / samples[names[1]].per_second, 2))
+        line += [
+            significant(getattr(samples[first], figure) / getattr(samples[name], figure), 2)
+            for name in others
+            for figure in ratios.values()
+        ]
         lines.append(line)
-    return markdown(head + ["ratio of rates"] * (len(names) == 2), lines, 2)
+    return markdown(head, lines, 2)
 
 
 def relative(results: Results) -> str:

@@ -6,12 +6,11 @@ import re
 import subprocess
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from .fio import Cluster, Volume, parse_report
 from .product import Sheepdog
-from .programs import Checkout, kill_host, received_bytes, run, wait_for
+from .programs import TIMEOUT_S, Checkout, kill_host, received_bytes, run, wait_for
 from .rows import FIO_ROWS, OBJECT_BYTES, GiB, KiB, MiB, markdown, significant
 from .s3 import s3_bucket
 
@@ -69,12 +68,9 @@ def _allocated(directory: Path) -> int:
 
 def _stored(cluster: Sheepdog) -> float:
     """The size of a host's whole directory. The cluster is shut down for it, so that no metadata waits in memory."""
-    cluster.dog("cluster", "shutdown")
-    wait_for(lambda: not cluster.pids(), "the sheep did not end")
+    cluster.stop()
     stored = sum(_allocated(cluster.data_directory(host)) for host in range(COPIES)) / COPIES
-    with ThreadPoolExecutor(COPIES) as pool:
-        list(pool.map(cluster.restart, range(COPIES)))
-    cluster.wait_healthy()
+    cluster.start()
     return stored
 
 
@@ -99,7 +95,8 @@ def touch_objects(cluster: Cluster, name: str, size_bytes: int, options: Sequenc
     """Creates a volume, and writes one block to each of its objects."""
     cluster.create(name, size_bytes, options)
     command, count = cluster.fio_command(name, size_bytes, STRIDED, None), size_bytes // OBJECT_BYTES
-    parse_report(run(*command, f"--rw=write:{OBJECT_BYTES - BLOCK_BYTES}", f"--io_size={count * BLOCK_BYTES}"))
+    stride = f"--rw=write:{OBJECT_BYTES - BLOCK_BYTES}"
+    parse_report(run(*command, stride, f"--io_size={count * BLOCK_BYTES}", timeout_s=TIMEOUT_S + count / 100))
 
 
 class WideVolume(Volume):
