@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 EXTENSIONS = {
-    "src/sheepdog/daemon/storage/_block_sums.abi3.so": ("block_sums.c", "sum_blocks.h"),
+    "src/sheepdog/toolkit/_block_sums.abi3.so": ("block_sums.c", "sum_blocks.h"),
     "src/sheepdog/encryption/_xts.abi3.so": ("xts.c",),
     "src/sheepdog/toolkit/_open_files.abi3.so": ("open_files.c",),
     "src/sheepdog/daemon/runtime/_ring.abi3.so": ("ring.c",),

@@ -247,11 +247,73 @@ static PyObject *write_pieces(PyObject *module, PyObject *arguments)
     return PyLong_FromSsize_t(done);
 }
 
+struct written {
+    struct ticket *file;
+    long long offset;
+    Py_buffer view;
+};
+
+/* Returns how many of the parts are written completely. With `fetches`, the disk first reads all their pages at once,
+   because a write to a part of a page that is not cached waits for that page. */
+static Py_ssize_t write_in_order(const struct written *parts, Py_ssize_t count, int fetches)
+{
+    for (Py_ssize_t i = 0; fetches && i < count; i++)
+        if (!i || parts[i].file != parts[i - 1].file || parts[i].offset >> 12 != parts[i - 1].offset >> 12)
+            posix_fadvise(parts[i].file->fd, parts[i].offset, parts[i].view.len, POSIX_FADV_WILLNEED);
+    for (Py_ssize_t i = 0; i < count; i++) {
+        const struct written *part = &parts[i];
+        /* A part below the one before, in the same file, needs no check of its own. */
+        int checked = i && part->file == part[-1].file &&
+                      part->offset + part->view.len <= part[-1].offset + part[-1].view.len;
+        if (!checked && !has_its_name(part->file, NULL, part->offset + part->view.len))
+            return i;
+        if (pwrite(part->file->fd, part->view.buf, part->view.len, part->offset) != part->view.len)
+            return i;
+    }
+    return count;
+}
+
+static PyObject *write_parts(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *given, *result = NULL;
+    int fetches;
+    if (!PyArg_ParseTuple(arguments, "O!p", &PyTuple_Type, &given, &fetches))
+        return NULL;
+    Py_ssize_t count = PyTuple_Size(given), parsed = 0, done;
+    struct written *parts = PyMem_Calloc(count + 1, sizeof *parts);
+    if (parts == NULL)
+        return PyErr_NoMemory();
+    while (parsed < count) {
+        struct written *part = &parts[parsed];
+        PyObject *ticket;
+        if (!PyArg_ParseTuple(PyTuple_GetItem(given, parsed), "YLy*", &ticket, &part->offset, &part->view))
+            goto done;
+        parsed++;
+        if (PyByteArray_Size(ticket) <= (Py_ssize_t)sizeof(struct ticket) || part->offset < 0 ||
+            part->offset > LLONG_MAX - part->view.len) {
+            PyErr_SetString(PyExc_ValueError, "each part needs a ticket, and must lie inside a file");
+            goto done;
+        }
+        part->file = (struct ticket *)PyByteArray_AsString(ticket);
+    }
+    Py_BEGIN_ALLOW_THREADS
+    done = write_in_order(parts, count, fetches);
+    Py_END_ALLOW_THREADS
+    result = PyLong_FromSsize_t(done);
+done:
+    while (parsed)
+        PyBuffer_Release(&parts[--parsed].view);
+    PyMem_Free(parts);
+    return result;
+}
+
 static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
     {"read_parts", read_parts, METH_VARARGS, "Whether each (ticket, offset, begin, end) has filled that range of the buffer."},
+    {"write_parts", write_parts, METH_VARARGS, "How many of the (ticket, offset, data) were written, in order."},
     {"write_pieces", write_pieces, METH_VARARGS, "How much was written, in calls for a piece each."},
     {NULL, NULL, 0, NULL},
 };

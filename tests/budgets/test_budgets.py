@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 REPLICAS, ERASURE_CODE, DATA_DISK = "3 replicas", "code 2:1", "data disk"
 LAYOUTS = [REPLICAS, ERASURE_CODE, DATA_DISK]
 OTHER_FILE_SYSTEM = "/dev/shm"  # the only one that needs no root
-EXTENSIONS = ("daemon.storage._block_sums", "toolkit._open_files", "toolkit._stripes")
+EXTENSIONS = ("toolkit._block_sums", "toolkit._open_files", "toolkit._stripes")
 OVERWRITE = ("overwrite 4 KiB", "cached")
 
 # A regression of ``Probe.plant``, the measure that must notice it, and what the message must name.

@@ -15,7 +15,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 USERS = (
     "core/tests/daemon/recovery/test_patching.py",
     "plugins/store_packs/tests/test_layered_reads.py",
-    "core/tests/daemon/storage/test_block_sums.py",
+    "core/tests/toolkit/test_block_sums.py",
     "core/tests/daemon/storage/test_checksums.py",
     "core/tests/daemon/storage/test_prefetch.py",
     "core/tests/encryption/test_sectors.py",

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Protocol
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.toolkit.filestore.io import BLOCK_BYTES, nonzero_runs
@@ -17,8 +18,22 @@ INSIDE = BLOCK_BYTES - 1
 PART_BYTES = 1 << 20  # the default size of one read
 
 
+class Readable(Protocol):
+    """The methods of ``ObjectStore`` that read a shard."""
+
+    def size(self, key: ShardKey) -> int: ...
+
+    def stale_size(self, key: ShardKey, epoch: int) -> int: ...
+
+    def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]: ...
+
+    def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int: ...
+
+    def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int: ...
+
+
 def held(
-    store: ObjectStore, key: ShardKey, *, epoch: int | None = None, offset: int = 0, part_bytes: int = PART_BYTES
+    store: Readable, key: ShardKey, *, epoch: int | None = None, offset: int = 0, part_bytes: int = PART_BYTES
 ) -> Iterator[tuple[int, memoryview]]:
     """Yields the offset and data of each run of blocks that are not zero, in ascending order. Runs may be adjacent.
 
@@ -44,7 +59,7 @@ def held(
             at += count
 
 
-def size_of(store: ObjectStore, key: ShardKey, epoch: int | None) -> int:
+def size_of(store: Readable, key: ShardKey, epoch: int | None) -> int:
     """Bytes of the live shard, or of the stale version of ``epoch``."""
     return store.size(key) if epoch is None else store.stale_size(key, epoch)
 

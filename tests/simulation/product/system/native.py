@@ -66,6 +66,12 @@ def read_parts(parts, buffer, waits):
     )
 
 
+def write_parts(parts, fetch):
+    return next(
+        (done for done, (ticket, at, data) in enumerate(parts) if not write_cached(ticket, data, at)), len(parts)
+    )
+
+
 def write_pieces(number, data, offset, piece):
     try:
         return files.pwrite(number, data, offset)
@@ -73,4 +79,4 @@ def write_pieces(number, data, offset, piece):
         return 0
 
 
-OPEN_FILES = (identify, read_cached, write_cached, read_parts, write_pieces)
+OPEN_FILES = (identify, read_cached, write_cached, read_parts, write_parts, write_pieces)

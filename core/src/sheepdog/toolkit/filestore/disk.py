@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 STALE = ".stale"
 PACKS = "packs"  # holds the objects of a thin cluster (the store plugin of that name)
+PACKS_LOG = "log"  # the write log among them, whose space does not depend on the objects
 HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
 TEMPORARY = ".tmp"  # anywhere in a name: an unfinished file, which is removed at the start
 SPARE = "spare."  # the prefix of the files in the stale area that are not stale versions (``spares``)
@@ -212,7 +213,7 @@ class Disk:
                     status = os.stat(f"{base}/{name}", follow_symlinks=False)
                 except FileNotFoundError:
                     continue
-                if not stat.S_ISREG(status.st_mode) or name == LABEL_FILE:
+                if not stat.S_ISREG(status.st_mode) or name == LABEL_FILE or (directory, name) == (PACKS, PACKS_LOG):
                     continue
                 if status.st_nlink > 1:
                     if status.st_ino in linked:

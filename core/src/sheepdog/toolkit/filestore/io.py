@@ -30,6 +30,7 @@ _ZERO_BLOCK = bytes(BLOCK_BYTES)
 _ZERO_COARSE = bytes(_COARSE_BYTES)
 _KEEP_SIZE, _PUNCH_HOLE = 0x01, 0x02  # linux/falloc.h
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
+NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})  # a read cannot be limited to the page cache
 _NO_CLONE = _UNSUPPORTED | {errno.EXDEV, errno.ENOTTY, errno.EPERM, errno.ETXTBSY}
 
 # The store calls these through this module, like its other primitives, so that a test can watch them all.
@@ -67,6 +68,14 @@ def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
 def start_writeback(fd: int) -> None:
     """Starts the writeback of the file's dirty pages. The flush that must follow reports any error."""
     _libc.sync_file_range(fd, 0, 0, _RANGE_WRITE)
+
+
+def flush_all(fds: Sequence[int]) -> None:
+    """Flushes the files. The disk writes them in parallel, and the file system commits their new blocks together."""
+    for fd in fds[1:]:
+        start_writeback(fd)
+    for fd in fds:
+        os.fdatasync(fd)
 
 
 def write_out(ranges: Mapping[str, Sequence[tuple[int, int]]]) -> None:

@@ -14,7 +14,6 @@ mutator has just replaced.
 
 from __future__ import annotations
 
-import errno
 import itertools
 import logging
 import os
@@ -25,7 +24,7 @@ from typing import TypeVar
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, DiskInfo, ShardKey, Staged, StoreOptions, Usage
-from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
+from sheepdog.errors import ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
 from sheepdog.toolkit import linux
@@ -39,11 +38,10 @@ from sheepdog.toolkit.filestore.disk import (
     Layout,
     Paths,
     file_name,
-    inside,
     parse_file_name,
-    refuse_another_layout,
     without_slashes,
 )
+from sheepdog.toolkit.filestore.disk_set import DiskSet
 from sheepdog.toolkit.filestore.incoming import IncomingFile, new_file
 from sheepdog.toolkit.filestore.names import Renamed, Unflushed
 from sheepdog.toolkit.filestore.open_files import CLOSED, IN_C, SMALL_READ_BYTES_MAX, Handle, OpenFiles
@@ -57,11 +55,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_RING_POSITION_BYTES = 16 << 20  # weight of one position of a disk on the ring, for the log
-_VNODE_BYTES = 4 << 30  # the same where vnodes belong to disks
 _READ = os.O_RDONLY
 _WRITE = os.O_WRONLY
-_NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 
 
 class FileStore(DirectFiles):
@@ -74,11 +69,11 @@ class FileStore(DirectFiles):
 
     def __init__(self, options: StoreOptions, layout: Layout) -> None:
         self._layout = layout
+        self.disk_set = DiskSet(options, layout)
+        """The disks. Only this store's own methods may change them while it is open. Provisional."""
+        self._paths = self.disk_set.paths
         self._direct = options.direct_io
         self._lends_files = type(self) is FileStore and not self._direct  # a subclass may change the bytes
-        self._node = options.node
-        self._drained = ""
-        self._reserved_bytes = options.reserved_bytes
         self._nowait = True  # until a file system says that it cannot
         self._punch = True
         self._serial = itertools.count(1)
@@ -88,25 +83,10 @@ class FileStore(DirectFiles):
         self._reading_max = self._written.files_max // 2 if IN_C else 0
         self._renamed = Unflushed(self._written.flush_directory)
         self._spares = Spares()
-        disks: list[Disk] = []
-        given = [without_slashes(path) for path in options.disks]
-        if not options.replacing:
-            for path in given:
-                refuse_another_layout(path, layout)
-        for path in given:
-            if any(disk.path == path for disk in disks):
-                continue
-            try:
-                disks.append(Disk(path, layout, reserved_bytes=self._reserved_bytes))
-            except StoreError as error:
-                logger.error("%s", error)
-        if not disks:
-            raise ConfigError("There isn't any available disk!")
-        self._paths = self._use(disks)
+        disks = self._paths.disks
         for disk in disks:
             # A former process may have died between a rename and its flush.
             self._renamed.note(self._directories(disk))
-            self._say_whether_direct(disk)
             self._spares.take_up(disk)
         if len(disks) > 1:
             try:
@@ -118,17 +98,6 @@ class FileStore(DirectFiles):
     def paths(self) -> Paths:
         """The disks in use, and which shard belongs on which. Provisional."""
         return self._paths
-
-    def _say_whether_direct(self, disk: Disk) -> None:
-        if self._direct and not io.direct_supported(os.path.join(disk.path, f"direct{TEMPORARY}")):
-            logger.warning("direct I/O is not possible on %s: its file system does not support it", disk.path)
-
-    def _use(self, disks: Iterable[Disk]) -> Paths:
-        ordered = tuple(sorted(disks, key=lambda disk: disk.path))
-        for disk in ordered:
-            positions = -(-disk.weight_bytes // (_RING_POSITION_BYTES if self._node is None else _VNODE_BYTES))
-            logger.info("%s, vdisk nr %d, total disk %d", disk.path, positions, len(ordered))
-        return Paths(ordered, self._layout, self._node, self._drained)
 
     # ---- create and write
 
@@ -379,9 +348,9 @@ class FileStore(DirectFiles):
         self._written.drop(path)
         self._reading.drop(path)
 
-    def _place_anew(self, paths: Paths) -> None:
-        """Switches to new paths, and revokes all handles, because a write to a file being moved would be lost."""
-        self._paths = paths
+    def _follow_disks(self) -> None:
+        """Switches to the new paths, and revokes all handles, because a write to a file being moved would be lost."""
+        self._paths = self.disk_set.paths
         self._written.void_handles()
         self._reading.leave()
 
@@ -417,7 +386,7 @@ class FileStore(DirectFiles):
                 self._reading.drop_oldest()  # the caller waits for the disk through the open file
             return None
         except OSError as error:
-            if error.errno in _NO_NOWAIT:
+            if error.errno in io.NO_NOWAIT:
                 self._nowait = False
                 return None
             raise self._trouble(error, key) from error
@@ -550,13 +519,13 @@ class FileStore(DirectFiles):
     # ---- disks
 
     def usage(self) -> Usage:
-        return Usage(*map(sum, zip(Usage(0, 0, 0), *(disk.usage for disk in self.disks()), strict=True)))
+        return self.disk_set.usage()
 
     def disks(self) -> tuple[DiskInfo, ...]:
-        return tuple(disk.info() for disk in self._paths.disks)
+        return self.disk_set.infos()
 
     def weights(self) -> dict[str, int]:
-        return {disk.path: disk.weight_bytes for disk in self._paths.disks}
+        return self.disk_set.weights()
 
     def misplaced(self) -> Iterable[ShardKey]:
         paths = self._paths
@@ -565,26 +534,15 @@ class FileStore(DirectFiles):
         return sorted(key for disk in paths.disks for key in disk.live() if paths.disk_of(key) is not disk)
 
     def add_disk(self, path: str) -> None:
-        path = without_slashes(path)
         with self._names:
-            real = os.path.realpath(path)
-            if any(os.path.realpath(disk.path) == real for disk in self._paths.disks):
-                raise StoreError(f"duplicate path {path}")
-            if any(inside(real, os.path.realpath(disk.path)) for disk in self._paths.disks):
-                raise StoreError(f"{path} contains, or lies in, another disk")
-            if os.path.exists(f"{path}/config") and os.path.exists(f"{path}/epoch"):
-                raise StoreError(f"{path} is meta-store, abort")
-            disk = Disk(path, self._layout, empty=True, reserved_bytes=self._reserved_bytes)
-            self._say_whether_direct(disk)
-            self._place_anew(self._use((*self._paths.disks, disk)))
+            self.disk_set.add(path)
+            self._follow_disks()
 
     def remove_disk(self, path: str) -> None:
         path = without_slashes(path)
         with self._names:
-            rest = tuple(disk for disk in self._paths.disks if disk.path != path)
-            if len(rest) == len(self._paths.disks):
-                raise StoreError(f"{path} is not a disk of this store")
-            self._place_anew(self._use(rest))
+            self.disk_set.remove(path)
+            self._follow_disks()
             self._spares.leave(path)
             self._written.leave(f"{path}/")
 
@@ -594,8 +552,8 @@ class FileStore(DirectFiles):
 
     def drain_disk(self, path: str | None) -> None:
         with self._names:
-            self._drained = without_slashes(path) if path else ""
-            self._place_anew(self._use(self._paths.disks))
+            self.disk_set.drain(path)
+            self._follow_disks()
 
     def uses_disk(self, path: str) -> bool:
         disks = [disk for disk in self._paths.disks if disk.path == without_slashes(path)]
@@ -603,9 +561,8 @@ class FileStore(DirectFiles):
 
     def reweigh(self) -> Usage:
         with self._names:
-            for disk in self._paths.disks:
-                disk.reweigh()
-            self._place_anew(Paths(self._paths.disks, self._layout, self._node, self._drained))
+            self.disk_set.reweigh()
+            self._follow_disks()
         return self.usage()
 
     # ---- where a shard is

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.daemon.storage import block_sums
-from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, sum_of, sums_by_xxhash, sums_of
+from sheepdog.toolkit import block_sums
+from sheepdog.toolkit.block_sums import BLOCK_BYTES, sum_of, sums_by_xxhash, sums_of
 
-SOURCE = Path(__file__).parents[3] / "native" / "block_sums.c"
+SOURCE = Path(__file__).parents[2] / "native" / "block_sums.c"
 MANY = 300  # blocks: more than the extension makes while it keeps others waiting, and than xxhash is given at once
 WITHOUT_EXTENSION = """
 import sys
-sys.modules["sheepdog.daemon.storage._block_sums"] = None
-from sheepdog.daemon.storage import block_sums
+sys.modules["sheepdog.toolkit._block_sums"] = None
+from sheepdog.toolkit import block_sums
 assert not block_sums.IN_C
 assert list(block_sums.sums_of(memoryview(bytes(8192)))) == [block_sums.sum_of(bytes(4096))] * 2
 """
