@@ -77,6 +77,7 @@ from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, 
 from sheepdog.contracts.store_interfaces import (
     BlockChecksums,
     BlockSharing,
+    ChecksummedStore,
     ChecksumRecords,
     Damage,
     DiskPlacement,
@@ -169,10 +170,12 @@ from sheepdog.model.sizes import format_size, volume_bytes
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
+    from sheepdog.toolkit.block_sums import sum_of, summary_of, sums_of
     from sheepdog.toolkit.directories import exchange_names, remove_path, sync_directory
     from sheepdog.toolkit.file_access import check_access, inaccessible, is_full, is_inaccessible
     from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
     from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
+    from sheepdog.toolkit.filestore.disk_set import DiskSet
     from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, Ticket, new_ticket
     from sheepdog.toolkit.filestore.store import FileStore, Layout
     from sheepdog.toolkit.group.log import GroupMember, GroupState, RecordDamaged
@@ -210,6 +213,10 @@ _LATE = {
     "file_io": "sheepdog.toolkit.filestore.direct",
     "native_io": "sheepdog.toolkit.filestore.direct",
     "Disk": "sheepdog.toolkit.filestore.disk",
+    "DiskSet": "sheepdog.toolkit.filestore.disk_set",
+    "sum_of": "sheepdog.toolkit.block_sums",
+    "summary_of": "sheepdog.toolkit.block_sums",
+    "sums_of": "sheepdog.toolkit.block_sums",
     "ROOM_BYTES": "sheepdog.toolkit.filestore.disk",
     "file_name": "sheepdog.toolkit.filestore.disk",
     "without_slashes": "sheepdog.toolkit.filestore.disk",
@@ -319,6 +326,7 @@ __all__ = [
     "Channel",
     "ChapSecret",
     "ChecksumRecords",
+    "ChecksummedStore",
     "Clock",
     "ClusterDriver",
     "ClusterError",
@@ -336,6 +344,7 @@ __all__ = [
     "DiskInfo",
     "DiskPlacement",
     "DiskRing",
+    "DiskSet",
     "DiskUse",
     "Done",
     "Durations",
@@ -521,6 +530,9 @@ __all__ = [
     "sd_hash",
     "split_options",
     "subsystem_nqn",
+    "sum_of",
+    "summary_of",
+    "sums_of",
     "sync_directory",
     "vid_of",
     "vmstate_oid",

@@ -8,9 +8,9 @@ from contextlib import closing, nullcontext, suppress
 
 import pytest
 
-from sheepdog.daemon.storage import checksum_files, saved_sums
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.saved_sums import SavedSums
+from sheepdog.daemon.compat.object_store import checksum_files, saved_sums
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.saved_sums import SavedSums
 from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDamaged, StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import get, get_stale

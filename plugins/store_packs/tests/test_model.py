@@ -16,7 +16,7 @@ import pytest
 
 from sheepdog.api import FileStore, StoreOptions
 from sheepdog.daemon.storage import crash_sums
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.journal_files import JournalFile
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.small_writes import SmallWriteLog

@@ -15,7 +15,7 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, TAIL_ENTRIES, JournalFile, replay
 from sheepdog.daemon.storage.opening import LocalStores

@@ -26,7 +26,7 @@ class Faults:
             host = self.random.choice([host for host in world.hosts if not host.removed])
             others = limits.bystanders(world, host, name)
             fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE, others=others)
-            if fits and limits.may_inject(world, name):
+            if fits:
                 if name not in HARMLESS:
                     world.exposed.add(host.name)
                     world.bystanders |= others

@@ -14,13 +14,11 @@ What no release can promise:
 * At most one host has damaged Raft files, and never the only voter.
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
 
-Limits of today's product. Each has a switch here, to be turned on with the change that lifts it:
+A limit of today's product has a switch here, to be turned on with the change that lifts it:
 
 * ``REPAIR_BY_BLOCK``. Repair works on whole objects, so a bad bit and an absent host can cost a block that still has an
   intact copy. Damage therefore counts against the tolerance as the loss of its whole host does, and no fault is drawn
   that would exceed the tolerance together with it. With the switch, other hosts may be absent beyond that.
-* ``DURABLE_CHECKSUMS``. A power cut loses the checksums of the objects that were written in the last minute, and a full
-  disk may lose others. A node serves such objects unverified. So a run has either those faults, or bad bits in packs.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
 drawn without limit); io_uring and splicing; disks that return errors; write-back and encrypted volumes.
@@ -31,7 +29,6 @@ from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 from .plan import WITNESS
 
 REPAIR_BY_BLOCK = False
-DURABLE_CHECKSUMS = False
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 
@@ -64,11 +61,6 @@ def excuses_errors(world):
 
 def excuses_no_space(world, began_s):
     return began_s < world.full_until_s + ROOM_AGAIN_S
-
-
-def may_inject(world, fault):
-    """Whether a fault of this kind may be drawn now. If so, it counts as drawn."""
-    return DURABLE_CHECKSUMS or fault not in ("power_cut", "outage", "full_disk") or _choose(world, "checksums", "lost")
 
 
 def may_damage(world, host, path, *, bit):

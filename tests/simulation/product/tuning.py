@@ -11,11 +11,11 @@ from sheepdog import plugins
 from sheepdog.daemon import process
 from sheepdog.daemon.objects import resync_scheduler
 from sheepdog.daemon.scrub import scrub
-from sheepdog.daemon.storage import opening
+from sheepdog.daemon.storage import opening, upkeep
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
 from sheepdog_cluster_raft import driver, keyring, library, voting
-from sheepdog_store_packs import databases
+from sheepdog_store_packs import databases, log
 
 
 class NoCipher:
@@ -70,9 +70,10 @@ def prepare():
 
 def tune(plan):
     _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
+    _replace(log, "LOG_BYTES", plan.log_bytes)
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
-    _replace(scrub, "UPKEEP_S", plan.period_s)
+    _replace(upkeep, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
     _replace(databases, "VFS", "simulated")  # it too keeps locks and shared memory within a process
     _replace(driver, "BEATS", 4)

@@ -8,6 +8,7 @@ the store copies what it needs longer. A store keeps no file of an object open b
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -57,6 +58,11 @@ class StoreOptions:
     :param former: an open store on the same disks. The new store owns it from now on, serves its shards, and lists them
         as ``misplaced`` until ``relocate`` has copied them. Core passes it only to the store of thin clusters.
     :param converting: the cluster has been classic until now, so only ``former`` has shards.
+    :param checksummed: puts core's checksums around a store of object files. A ``ChecksummedStore`` uses ``former``
+        through it (since API 1.4, as is the next one).
+    :param saved_checksums: returns the block checksums that core has saved for a version of a shard, from its key, its
+        epoch and its record (``ChecksumRecords``), if it has one. A store that has become a ``ChecksummedStore``
+        imports them.
     """
 
     disks: tuple[str, ...]
@@ -67,6 +73,8 @@ class StoreOptions:
     durable: bool = True
     former: ObjectStore | None = None
     converting: bool = False
+    checksummed: Callable[[ObjectStore], ObjectStore] | None = None
+    saved_checksums: Callable[[ShardKey, int | None, bytes | None], array[int] | None] | None = None
 
 
 class Verified(NamedTuple):

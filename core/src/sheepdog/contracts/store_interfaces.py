@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -117,7 +117,10 @@ class NewShard(NamedTuple):
 
 
 class ShardBatches(ChecksumRecords):
-    """A store that reads and creates many small shards at a time, together with their records."""
+    """A store that reads and creates many small shards at a time, together with their records.
+
+    Core no longer calls these methods. ``ChecksummedStore`` has their successors.
+    """
 
     @abstractmethod
     def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
@@ -205,6 +208,14 @@ class Integrity(ABC):
     def release(self, findings: Iterable[Damage]) -> None:
         """Frees the lost shards and kept files of these findings, because the cluster needs none of them."""
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a log was damaged, so that any shard may lack writes. That outlasts a restart (since API 1.4)."""
+        return False
+
+    def clear_outdated(self) -> None:
+        """Ends ``is_outdated``, because the node has marked all its shards stale."""
+
     def filesystems(self) -> dict[str, str]:
         """The type of each disk's file system, for health reports. Never waits."""
         return {}
@@ -266,3 +277,80 @@ class OrderedCommits(BlockSharing, SelfChecking):
     @abstractmethod
     def replaying(self) -> AbstractContextManager[None]:
         """Core replays its log inside this context. Those writes were acknowledged, so they may use the last space."""
+
+
+class ChecksummedStore(OrderedCommits):
+    """A store with its own block checksums and its own write log (since API 1.4).
+
+    Core adds no checksums to it, and logs only the undo records of erasure-coded shards. So every read raises
+    ``ShardCorrupt`` instead of returning other bytes than were written, no crash makes an intact block look corrupt,
+    and ``sync`` of many small changes is cheap. The store overrides the methods from ``verify`` to ``doubt``. A
+    checksum is the low half of the XXH3-64 of a block of 4 KiB, because nodes compare their summaries.
+
+    A method whose name begins with ``try_`` never waits. If it would have to, it changes nothing, and returns ``None``
+    in place of a number, or False.
+    """
+
+    @abstractmethod
+    def try_share(self, key: ShardKey, source: ShardKey, size_bytes: int | None = None) -> bool:
+        """As in ``OrderedCommits``. It also returns False if the source does not have the given size."""
+
+    @abstractmethod
+    def try_summary(self, key: ShardKey) -> int | None:
+        """As ``summary``. It also returns ``None`` if there is no such shard."""
+
+    @abstractmethod
+    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> list[int]:
+        """The numbers of the blocks that differ from their checksums, in ascending order. Reads the whole version.
+
+        The other blocks stay readable and writable, and a write of a whole bad block repairs it.
+
+        :raises ObjectNotFound: there is no such version.
+        """
+
+    @abstractmethod
+    def read_unverified(self, key: ShardKey, epoch: int | None, buffer: memoryview, *, offset_bytes: int) -> int:
+        """As ``read_into``, or as ``read_stale_into`` with an epoch, but it also returns corrupt blocks."""
+
+    @abstractmethod
+    def unknown_keys(self) -> Iterator[ShardKey]:
+        """The live shards that are not ``known``. It reads nothing if the store knows that there are none."""
+
+    @abstractmethod
+    def forget_checksums(self) -> None:
+        """Makes all checksums unknown, so that the scrub computes them again. Called before any other use."""
+
+    @property
+    def imports_checksums(self) -> bool:
+        """Whether the store still needs ``StoreOptions.saved_checksums`` or ``StoreOptions.checksummed``."""
+        return False
+
+    @abstractmethod
+    def create_batch(self, shards: Sequence[NewShard], verified: Set[ShardKey]) -> None:
+        """Durably creates at most 256 shards that do not exist. Only the ``verified`` ones get checksums.
+
+        :raises StoreFull: there is no space for a shard. Others may have been created, and are durable too.
+        """
+
+    @abstractmethod
+    def read_batch(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
+        """Yields the verified content of each live shard, or ``None`` to leave one out.
+
+        It leaves out at least those that are corrupt, not ``known``, ``reserved``, or store more than ``bytes_max``.
+        """
+
+    @abstractmethod
+    def cover_marks(self, flush_marks: Callable[[], None]) -> None:
+        """Lets the end of the log stand in for the marks of changed objects, so that a write needs only one flush.
+
+        A mark must be durable before its change is. The store may make a small number of changes durable without
+        calling ``flush_marks`` first, if it then reports them as ``unmarked`` after a crash.
+        """
+
+    @abstractmethod
+    def unmarked(self) -> Set[int]:
+        """The objects that core must mark at the start: see ``cover_marks``. It includes interrupted changes."""
+
+    def by_disk(self, keys: Sequence[ShardKey]) -> list[Sequence[ShardKey]]:
+        """Divides the keys into groups whose ``sync`` may run in parallel. There is at least one. Never waits."""
+        return [keys]

@@ -42,7 +42,7 @@ from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.manifest import check_history
+from sheepdog.daemon.storage.manifest import check_history, check_lost_writes
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
@@ -142,6 +142,9 @@ async def _run_sheep(
             # Guests wait while a new member opens the cluster's store, which also reports a missing plugin.
             with suppress(PluginError):
                 plugins.load("store", PACKS_STORE)
+        if stores.is_outdated:
+            check_lost_writes(storedir, accepted=found.accepted)
+            directories.disk_lost = directories.disk_outdated = True
         if stores.has_lost:
             directories.disk_lost = directories.disks_moved = True
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes
@@ -175,7 +178,6 @@ async def _run_sheep(
             access=read_access(config.base),
             supervisor=supervisor,
             scrub_notes=ScrubNotes(config.base),
-            corrupt=() if stores is None else stores.corrupt,
             resting=give_back,
             passphrases=passphrases,
             disk_watch=DiskWatch(
@@ -211,7 +213,7 @@ def _no_store(name: str) -> LocalStore:
 
 def _log_missing_extensions() -> None:
     """pip hides what a build prints unless it fails, so this is where an operator learns of a failed compile."""
-    names = ["daemon.runtime._ring", "daemon.storage._block_sums", "encryption._xts"]
+    names = ["daemon.runtime._ring", "toolkit._block_sums", "encryption._xts"]
     names += ["toolkit._open_files", "toolkit._stripes"]
     if missing := [name.rpartition("._")[2] for name in names if find_spec(f"sheepdog.{name}") is None]:
         logger.info(

@@ -76,6 +76,7 @@ from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.upkeep import Upkeep
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.contents import GatewayContents
 from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
@@ -85,7 +86,7 @@ from sheepdog.daemon.volume_io.remote_opens import RemoteOpens
 from sheepdog.daemon.volume_io.throttles import Throttles
 from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
+from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.health_details import Detail
@@ -145,7 +146,7 @@ class SheepParts:
     front_ends: Sequence[FrontEnd] = ()
     listen: Sequence[str] = ()
     fixed_store: str | None = None
-    open_packs: Callable[[ObjectStore], ObjectStore] | None = None  # takes over when the cluster becomes thin
+    open_packs: Callable[[ObjectStore, bool], ObjectStore] | None = None  # takes over in a thin cluster
     announcer: Announcer = field(default_factory=Announcer)
     notes: Notes = field(default_factory=Notes)
     supervisor: Supervisor = field(default_factory=Supervisor)
@@ -158,7 +159,6 @@ class SheepParts:
     run_dog: RunDog | None = None
     identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
     access: AccessRecord = field(default_factory=AccessRecord)  # as the base directory has it
-    corrupt: Sequence[ShardCorrupt] = ()  # found while the store was opened
 
 
 class Sheep:
@@ -256,12 +256,13 @@ class Sheep:
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
         self.damage = DamageWatch(
-            self.state, shards, self.placer, self.recovery, self.objects, services.executor, clock, parts.corrupt
+            self.state, shards, self.placer, self.recovery, self.objects, services.executor, clock
         )
         self.scrubber = Scrubber(
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
             services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
         )  # fmt: skip
+        self.upkeep = None if shards is None else Upkeep(shards, services.executor)
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
         ClientRequests(
             self.dispatcher, self.gateway, self.stats, self.batcher,
@@ -460,6 +461,8 @@ class Sheep:
                 tasks.start_soon(self._rest)
                 tasks.start_soon(self.recovery.run)
                 tasks.start_soon(self.scrubber.run)
+                if self.upkeep is not None:
+                    tasks.start_soon(self.upkeep.run)
                 tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)
                 tasks.start_soon(self.control.jobs.run)
                 tasks.start_soon(self.control.censuses.run)
@@ -552,6 +555,8 @@ class Sheep:
                 self.directories.generations.tick()
                 self.recovery.tick()
                 self.scrubber.tick()
+                if self.upkeep is not None:
+                    self.upkeep.tick()
 
     async def _rest(self) -> None:
         """Frees the cached large buffers when no requests arrive.

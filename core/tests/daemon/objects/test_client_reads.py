@@ -17,7 +17,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.loads import Loads
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.fakes.local_stores import checksummed

@@ -11,7 +11,7 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid

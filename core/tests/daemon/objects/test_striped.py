@@ -12,7 +12,7 @@ from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.objects import striped
 from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import StripMemory

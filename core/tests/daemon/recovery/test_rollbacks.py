@@ -12,7 +12,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.transport import until

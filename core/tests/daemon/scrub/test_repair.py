@@ -19,7 +19,7 @@ from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.fakes.local_stores import checksummed

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.known_sums import OTHER_BYTES
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.testing.kits.store import content, get, get_stale, put
 

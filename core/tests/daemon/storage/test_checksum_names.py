@@ -5,7 +5,7 @@ import json
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.checksum_names import name_of
+from sheepdog.daemon.compat.object_store.checksum_names import name_of
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import content, get, get_stale, put
 

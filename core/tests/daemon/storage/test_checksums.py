@@ -8,9 +8,9 @@ import threading
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.known_sums import OTHER_BYTES
+from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.fakes.local_stores import checksummed, local

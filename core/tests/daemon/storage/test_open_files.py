@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store_tools import get, put

@@ -15,7 +15,7 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import replay
 from sheepdog.daemon.storage.small_writes import SmallWriteLog

@@ -18,7 +18,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
 from sheepdog.daemon.storage.shards import Shards

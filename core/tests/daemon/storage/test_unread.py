@@ -4,7 +4,7 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import content, get, put

@@ -6,11 +6,13 @@ allocator. The shard's *layout* says for each block which slot has it, or that i
 starts with a copy of the layout, and writes to a slot of its own. The layouts are rows of an SQLite database, the
 *index*. Shards that may share blocks form a *family*.
 
-Three rules keep this safe across a power loss:
+Each pack has a side file with the checksums of its blocks (``checksums``), and each disk has a write log, which makes
+many small changes durable with one flush (``commits``). Four rules keep this safe across a power loss:
 
-1. Data is flushed before the layout that names it is committed (``disk``).
-2. A block is overwritten in place only if its slot is *private*, that is, no other shard refers to it (``transfers``).
-3. A block is freed, or its slot becomes private again, only after the last other reference is durably gone
+1. A layout becomes durable only with its data, which is in the same log record or flushed before it (``writing``).
+2. A block is overwritten in place only if its slot is *private*, that is, no other shard refers to it.
+3. The log has such a change before the pack or the side file does (``blocks``).
+4. A block is freed, or its slot becomes private again, only after the last other reference is durably gone
    (``reclaim``).
 
 docs/internals/thin-store.md has the design, and docs/reference/on-disk.md the format.
@@ -19,13 +21,15 @@ docs/internals/thin-store.md has the design, and docs/reference/on-disk.md the f
 from __future__ import annotations
 
 import os
+from itertools import chain
 
 from sheepdog.api import ConfigError, FileStore, Layout, ObjectStore, StoppedDisk, StoreOptions, hookimpl
 from sheepdog_store_packs.constants import PACKS
 from sheepdog_store_packs.databases import check_version
+from sheepdog_store_packs.restoring import forget_packs, has_packs
 from sheepdog_store_packs.store import PackedStore
 
-SHEEPDOG_API = (1, 3)
+SHEEPDOG_API = (1, 4)
 
 
 class _Flat(Layout):
@@ -49,7 +53,17 @@ def sheepdog_object_store(options: StoreOptions) -> ObjectStore:
     files = options.former or FileStore(options, _Flat())
     if not isinstance(files, FileStore):
         raise ConfigError(f"{', '.join(options.disks)}: a disk has packs; start the sheep with --store packs")
-    return PackedStore(files, options)
+    for disk in files.paths.disks if options.converting or options.replacing else ():
+        if not has_packs(disk):
+            forget_packs(disk.path)  # the disk may have been part of another cluster
+    # During a conversion, a call that is still running in the former store may create a file.
+    if options.converting or any(chain(files.keys(), files.stale_keys())):
+        from sheepdog_store_packs.converting import ConvertingStore
+
+        return ConvertingStore(files, options)
+    files.release()
+    files.close()
+    return PackedStore(files.disk_set, options)
 
 
 @hookimpl

@@ -9,10 +9,12 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Sequence
 from operator import eq, mul
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-from sheepdog_store_packs import transfers
-from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
+from sheepdog_store_packs import reading, writing
+from sheepdog_store_packs.changes import BlockChange, Kind
+from sheepdog_store_packs.checksums import UNKNOWN, are_known, checksums_of, checksums_of_zeros, mismatches
+from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import (
     HOLE,
@@ -25,6 +27,7 @@ from sheepdog_store_packs.layout import (
     serial_of_spare,
 )
 from sheepdog_store_packs.relatives import Relative
+from sheepdog_store_packs.verifying import import_checksums, sums_change
 
 PART_BYTES = 1 << 20  # compared at once
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -33,16 +36,36 @@ _ZERO_PART = bytes(PART_BYTES)
 Relatives: TypeAlias = Sequence[Relative]
 
 
+class Content(NamedTuple):
+    """The content of a new shard, and how to store it."""
+
+    size: int
+    pieces: Iterable[tuple[int, memoryview]]
+    """Offsets and data, with zeros between them. No two of them touch the same block."""
+    reserve: bool = False
+    """Allocate the space of all blocks, and share none."""
+    sums: array[int] | None = None
+    """The checksums of all blocks, if they are not to be computed from the data."""
+
+
 def share(
     disk: PackDisk, name: Name, source_name: Name, source: Layout, former: Layout | None, *, reserved: bool = False
 ) -> None:
     """Gives ``name`` the source's content in the same blocks, in place of its ``former`` layout."""
+    import_checksums(disk, source_name, source, final=True)
+    _complete_writes(disk, source_name)
     with disk.lock:
         _freeze(disk, source_name, source, source.private)
         source.shared = source.used
         layout = source.compacted()
         layout.serial, layout.reserved = disk.new_serial(), reserved
         replace(disk, name, layout, former)
+
+
+def _complete_writes(disk: PackDisk, name: Name) -> None:
+    """Flushes the shard's large writes in flight. A crash could undo them, also for a shard that shares the blocks."""
+    if name.oid in disk.intents:
+        disk.sync((name.oid,))
 
 
 def _freeze(disk: PackDisk, name: Name, layout: Layout, layers: frozenset[int]) -> None:
@@ -61,87 +84,93 @@ def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | 
 
 
 def take_back(disk: PackDisk, name: Name, former: Layout | None = None) -> bool:
-    """Restores the name's ``former`` layout, or none, after an error. False if the new one is committed.
+    """Restores the name's ``former`` layout, or none, after an error. False if the new one is durable.
 
     Recovery would otherwise count a shard that is not durable.
 
     :param former: only if the family's lock has been held since, because a pass may have freed it otherwise.
     """
-    with disk.without_commits():  # another thread's commit could succeed meanwhile
-        if (layout := disk.pending().get(name)) is not None:
+    with disk.without_appends():  # another thread's append could succeed meanwhile
+        layout = disk.pending.shards.get(name) if disk.pending.is_unlogged(name) else None
+        if layout is not None:
             replace(disk, name, former, layout)
-            disk.sums.drop([layout.serial])
         return layout is not None
 
 
 def build(
     disk: PackDisk,
     name: Name,
-    size: int,
-    pieces: Iterable[tuple[int, memoryview]],
+    content: Content,
     *,
-    reserve: bool,
     relatives: Relatives = (),
     former: Layout | None = None,
-    serial: int = 0,
+    syncs: bool = False,
+    logs: bool = True,
 ) -> None:
-    """Creates ``name`` from these pieces with zeros between them, in place of its ``former`` layout.
+    """Creates ``name`` in place of its ``former`` layout.
 
-    :param pieces: offsets and data. No two of them touch the same block.
-    :param reserve: allocate the space of all blocks, and share none.
-    :param serial: from ``new_serial``, if the caller has needed it earlier.
+    :param syncs: the caller syncs the object next.
+    :param logs: the log may take the data if there is little of it. Otherwise the pack is flushed.
     :raises StoreFull: nothing has changed.
     """
-    relatives = [] if reserve else [relative for relative in relatives if relative.layout.size == size]
+    size = content.size
+    relatives = [] if content.reserve else [relative for relative in relatives if relative.layout.size == size]
     relatives = [relative for relative in relatives if relative.layout.family == relatives[0].layout.family]
-    serial = (serial or disk.new_serial()) if name.epoch == LIVE else serial_of_spare(name)
-    builder = _Builder(disk, name, Layout(size, relatives[0].layout.family if relatives else serial, serial), relatives)
+    serial = disk.new_serial() if name.epoch == LIVE else serial_of_spare(name)
+    layout = Layout(size, relatives[0].layout.family if relatives else serial, serial)
+    builder = _Builder(disk, name, layout, relatives, content.sums, writing.LOGGED_BYTES_MAX if logs else 0)
     try:
-        if reserve and size:
+        if content.reserve and size:
             builder.reserve()
-        for offset, data in pieces:
+        for offset, data in content.pieces:
             builder.add(offset, data)
+        builder.publish(former, syncs)
     except BaseException:
-        disk.set_due(builder.layout.family, lock_number(name.oid))  # frees the slot
+        disk.set_due(layout.family, lock_number(name.oid))  # frees the slot
         raise
-    builder.publish(former)
 
 
 def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview, former: Layout | None) -> None:
-    """The fast path of ``build`` for one piece and no relatives. It falls back if a block is all zeros."""
-    first, end = offset >> 12, block_count(offset + len(data))
-    for at in range((first << 12) - offset, max(len(data), 1), BLOCK_BYTES):
-        if _ZERO_BLOCK.startswith(data[max(at, 0) : at + BLOCK_BYTES]):
-            build(disk, name, size, [(offset, data)], reserve=False, former=former)
-            return
-    disk.check_room(name, (end - first) << 12)
+    """The fast path of ``build`` for a few whole blocks that are not zero, and no relatives."""
+    first, count = offset >> 12, len(data) >> 12
+    plain = not (offset | len(data)) & INSIDE and 0 < len(data) <= writing.LOGGED_BYTES_MAX
+    if not plain or any(_ZERO_BLOCK.startswith(data[at << 12 : at + 1 << 12]) for at in range(count)):
+        build(disk, name, Content(size, [(offset, data)]), former=former)
+        return
+    disk.check_room(name, len(data))
     serial = disk.new_serial()
     layout = Layout(size, serial, serial)
-    with disk.lock:  # no commit records the slot without the layout
+    with disk.lock:  # no record has the slot without the layout
         layer = disk.new_slot(layout)
+        slot = layout.slots[layer]
         try:
-            disk.files.write(layout.slots[layer] + offset, data)
+            change = writing.store_new(disk, name.oid, slot, first, data, checksums_of(data), logged=True)
         except BaseException:
             disk.set_due(serial, lock_number(name.oid))  # frees the slot
             raise
-        layout.layers[first:end] = bytes([layer]) * (end - first)
+        disk.add_changes((change,))
+        layout.layers[first : first + count] = bytes([layer]) * count
         replace(disk, name, layout, former)
 
 
 class _Builder:
-    def __init__(self, disk: PackDisk, name: Name, layout: Layout, relatives: Relatives) -> None:
+    def __init__(
+        self, disk: PackDisk, name: Name, layout: Layout, relatives: Relatives, sums: array[int] | None, log_bytes: int
+    ) -> None:
         self._disk = disk
         self._name = name
         self.layout = layout
         self._relatives = relatives
-        self._checksums = next((one.checksums for one in relatives if one.sums is not None), None)
+        self._given_sums = None if sums is None else array("I", [known or UNKNOWN for known in sums])
+        self._log_bytes = log_bytes  # that the log still takes
+        self._changes: list[BlockChange] = []
         self._layer_of: dict[int, int] = {}  # by slot, for the shared ones
 
     def _own_layer(self) -> int:
         layout = self.layout
         if not layout.private:
             with self._disk.lock:
-                # A commit may record the slot before the layout exists, and a crash must not leak it.
+                # The log may get the slot before the layout exists, and a crash must not leak it.
                 self._disk.set_due(layout.family, lock_number(self._name.oid))
                 self._disk.new_slot(layout)
         return min(layout.private)
@@ -153,6 +182,8 @@ class _Builder:
         layer = self._own_layer()
         self._disk.files.reserve(layout.slots[layer], len(layout.layers) << 12)
         layout.layers[:] = bytes([layer]) * len(layout.layers)
+        zeros = checksums_of_zeros(layout.size)
+        self._changes.append(BlockChange(Kind.STORED, self._name.oid, layout.slots[layer], 0, layout.size, zeros))
 
     def add(self, offset: int, data: memoryview) -> None:
         if data and (offset | len(data)) & INSIDE:
@@ -165,41 +196,73 @@ class _Builder:
             self._add_blocks((offset + at) >> 12, data[at : at + PART_BYTES])
 
     def _add_blocks(self, first: int, data: memoryview) -> None:
-        if _ZERO_PART.startswith(data):
+        layout, disk, given = self.layout, self._disk, self._given_sums
+        if given is None and _ZERO_PART.startswith(data):
             return
+        data = data[: layout.size - (first << 12)]
         blocks = [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
-        wanted = bytearray(not _ZERO_BLOCK.startswith(block) for block in blocks)
-        sums = array("I") if self._checksums is None else self._checksums.of_blocks(data)
+        wanted = bytearray([not _ZERO_BLOCK.startswith(block) for block in blocks])
+        found = checksums_of(data)
+        sums = found if given is None else given[first : first + len(blocks)]
+        corrupt = () if given is None else mismatches(data, sums)
+        for block in corrupt:  # it must stay detectable, so it is neither shared nor left out
+            wanted[block] = 0
         for relative in self._relatives:
             if 1 in wanted:
-                self._share_equal(relative, first, blocks, sums, wanted)
-        layout = self.layout
+                self._share_equal(relative, first, blocks, found, sums, wanted)
+        for block in corrupt:
+            wanted[block] = 1
         if not layout.reserved and (count := wanted.count(1)):
-            self._disk.check_room(self._name, count << 12)
+            disk.check_room(self._name, count << 12)
+        self._log_bytes -= wanted.count(1) << 12
         for begin, end in marked_runs(wanted):
-            layer = self._own_layer()
-            self._disk.files.write(layout.slots[layer] + ((first + begin) << 12), data[begin << 12 : end << 12])
+            layer, piece, own = self._own_layer(), data[begin << 12 : end << 12], sums[begin:end]
+            slot, logged = layout.slots[layer], self._log_bytes >= 0
+            self._changes.append(
+                writing.store_new(disk, self._name.oid, slot, first + begin, piece, own, logged=logged)
+            )
             layout.layers[first + begin : first + end] = bytes([layer]) * (end - begin)
+            if given is not None:
+                disk.blocks.note(own)
 
     def _share_equal(
-        self, other: Relative, first: int, blocks: Sequence[memoryview], sums: array[int], wanted: bytearray
+        self,
+        other: Relative,
+        first: int,
+        blocks: Sequence[memoryview],
+        found: array[int],
+        sums: array[int],
+        wanted: bytearray,
     ) -> None:
-        """Shares those of the wanted blocks that the relative has, and clears their marks in ``wanted``."""
-        relative = other.layout
+        """Shares those of the wanted blocks that the relative has, and clears their marks in ``wanted``.
+
+        :param found: the checksums of the blocks as they are.
+        :param sums: those that they are to get, which may be unknown.
+        """
+        relative, disk = other.layout, self._disk
         theirs = relative.layers[first : first + len(blocks)]
         common = bytes(map(mul, wanted, theirs))
-        if other.sums is not None and 0 not in (known := other.sums[first : first + len(blocks)]):
-            common = bytes(map(mul, common, map(eq, sums, known)))
+        if not any(marked_runs(common)):
+            return
+        known = reading.checksums(disk, relative, first, first + len(blocks))
+        assert known is not None, "a read that waits has a result"
+        if are_known(known):
+            common = bytes(map(mul, common, map(eq, found, known)))
         for begin, end in marked_runs(common):
-            stored = bytearray((end - begin) << 12)
-            transfers.read(self._disk, relative, memoryview(stored), (first + begin) << 12)
+            stored = bytearray(sum(map(len, blocks[begin:end])))
+            reading.load(disk, relative, memoryview(stored), first + begin)
             for block in range(begin, end):
-                if stored.startswith(blocks[block], (block - begin) << 12):
-                    layer = self._shared_layer(relative.slots[theirs[block]])
-                    if layer != HOLE:
+                usable = known[block] in (found[block], 0, UNKNOWN)
+                if usable and stored.startswith(blocks[block], (block - begin) << 12):
+                    slot = relative.slots[theirs[block]]
+                    if (layer := self._shared_layer(slot)) != HOLE:
                         self.layout.layers[first + block] = layer
                         self.layout.shared += 1
                         wanted[block] = 0
+                        if known[block] != found[block]:
+                            self._changes.append(
+                                sums_change(self._name.oid, slot, first + block, sums[block : block + 1])
+                            )
 
     def _shared_layer(self, slot: int) -> int:
         """The layer for a shared slot; ``HOLE`` if there is room only for the private layer."""
@@ -207,10 +270,16 @@ class _Builder:
             self._layer_of[slot] = self.layout.add_layer(slot)
         return self._layer_of.get(slot, HOLE)
 
-    def publish(self, former: Layout | None) -> None:
+    def publish(self, former: Layout | None, syncs: bool) -> None:
         disk, layout = self._disk, self.layout
+        for name, _ in self._relatives if self._layer_of else ():
+            _complete_writes(disk, name)
+        packs = {change.slot >> 32 for change in self._changes if change.kind is Kind.STORED}
+        if flushed := syncs and disk.durable and bool(packs):
+            disk.files.flush(packs)  # here, so that the append need not make other writers wait for it
         with disk.lock:
-            for name, relative, *_ in self._relatives:
+            disk.add_changes(self._changes, flushed=flushed)
+            for name, relative in self._relatives:
                 if layers := frozenset(n for n in relative.private if relative.slots[n] in self._layer_of):
                     _freeze(disk, name, relative, layers)
             if self._relatives:

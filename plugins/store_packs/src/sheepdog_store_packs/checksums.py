@@ -1,76 +1,286 @@
-"""Finds the disk that has the record of a shard's checksums (``sums``)."""
+"""The checksums of blocks, and the side files that store them at computed addresses.
+
+Each pack has a side file with 4 bytes for each of its blocks. Addresses are never reused, so a block that several
+shards share has one checksum, and a snapshot copies none. The page cache is the only cache of these files.
+
+Losing a side file is safe: its blocks are served unverified until the scrub has compared them with other nodes. So the
+answer to any trouble with one is to remove it.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
+import re
 import threading
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from struct import Struct
 
-from sheepdog.api import ChecksumRecords, ShardKey, StoreError
-from sheepdog_store_packs.disk import PackDisk
-from sheepdog_store_packs.disks import PackDisks
-from sheepdog_store_packs.layout import LIVE, Name
+from sheepdog.api import (
+    Buffer,
+    Disk,
+    Reserve,
+    Ticket,
+    file_io,
+    native_io,
+    new_ticket,
+    read_cached,
+    remove_path,
+    sum_of,
+    sums_of,
+)
+from sheepdog_store_packs.constants import BLOCK_BYTES, BUSY, FILE_MODE, INSIDE, OFFSET_MASK, open_files_max
+from sheepdog_store_packs.records import Pack
 
+logger = logging.getLogger(__name__)
 
-class PackedChecksums(ChecksumRecords):
-    """This interface of the store. A shard that is moving is on two disks, and then each change reaches both."""
+UNKNOWN = 0xFFFFFFFF
+"""In place of the checksum of a block that is not verified. So is 0, which says that none was ever recorded."""
+ZERO_SUM = sum_of(bytes(BLOCK_BYTES))
 
-    def __init__(self, disks: PackDisks) -> None:
-        self._disks = disks
-        self._records_lock = threading.RLock()  # comes after the lock of a family
-
-    def load_checksums(self, key: ShardKey, epoch: int | None) -> bytes | None:
-        with self._records_lock:
-            return next(
-                filter(None, (disk.sums.load(serial) for disk, (serial,) in self._serials((key,), epoch))), None
-            )
-
-    def load_many_checksums(self, keys: Sequence[ShardKey]) -> dict[ShardKey, bytes]:
-        names, found = [Name(*key) for key in keys], dict[ShardKey, bytes]()
-        for disk in self._disks.open:
-            by_serial = {
-                serial: name.key for name, (_, serial) in disk.identify(names).items() if name not in disk.lost
-            }
-            found |= {by_serial[serial]: record for serial, record in disk.sums.load_many(list(by_serial)).items()}
-        return found
-
-    def _serials(self, keys: Collection[ShardKey], epoch: int | None) -> Iterator[tuple[PackDisk, dict[int, ShardKey]]]:
-        """Each disk that has some of these versions, and those by their serials."""
-        for disk in self._disks.open:
-            serials = ((disk.serial_of(Name(*key, LIVE if epoch is None else epoch)), key) for key in keys)
-            if found := {serial: key for serial, key in serials if serial is not None}:
-                yield disk, found
-
-    def save_checksums(self, key: ShardKey, epoch: int | None, record: bytes) -> bool:
-        return bool(self.save_many_checksums({key: record}, epoch))
-
-    def save_many_checksums(self, records: Mapping[ShardKey, bytes], epoch: int | None = None) -> set[ShardKey]:
-        saved: set[ShardKey] = set()
-        with self._records_lock:
-            for disk, keys in self._serials(records, epoch):
-                if _save(disk, {serial: records[key] for serial, key in keys.items()}):
-                    saved.update(keys.values())
-        return saved
-
-    def drop_checksums(self, key: ShardKey, epoch: int | None) -> None:
-        self.drop_many_checksums((key,), epoch)
-
-    def drop_many_checksums(self, keys: Sequence[ShardKey], epoch: int | None = None) -> None:
-        with self._records_lock:
-            for disk, serials in self._serials(keys, epoch):
-                disk.sums.drop(list(serials))
-
-    def flush_checksums(self, *, saved: bool = False) -> None:
-        for disk in self._disks.open:
-            disk.sums.flush(saved=saved)
-
-    def _carry_checksums(self, key: ShardKey, epoch: int | None, target: PackDisk) -> None:
-        """The live shard that was just made on ``target`` gets the record of the version whose content it has."""
-        with self._records_lock, suppress(StoreError):  # the shard exists by now, and it can do without a record
-            record, serial = self.load_checksums(key, epoch), target.serial_of(Name(*key))
-            if record is not None and serial is not None:
-                _save(target, {serial: record})
+_NAME = re.compile(r"[0-7][0-9a-f]{7}\.sums", re.ASCII)
+_HEADER = Struct("<8sQ")  # a magic, and the number of the pack
+_MAGIC = b"SDSUMS2\n"
+_FIRST_AT = BLOCK_BYTES - 4  # the checksums of a pack's first slot, which follows its stamp, then begin with a page
+_NOT_RECORDED, _NOT_VERIFIED = bytes(4), UNKNOWN.to_bytes(4, "little")
 
 
-def _save(disk: PackDisk, records: Mapping[int, bytes]) -> bool:
-    return disk.files.has_room(sum(map(len, records.values()))) and disk.sums.save(records)
+def checksums_of(data: memoryview) -> array[int]:
+    """The checksums of blocks, of which the last one may be short."""
+    length = len(data)
+    if length <= BLOCK_BYTES:
+        return array("I", (sum_of(data),) if length else ())
+    sums = sums_of(data[: length & ~INSIDE])
+    if length & INSIDE:
+        sums.append(sum_of(data[length & ~INSIDE :]))
+    return sums
+
+
+def checksums_of_zeros(length: int) -> array[int]:
+    """As ``checksums_of``, for that many zeros."""
+    sums = array("I", (ZERO_SUM,)) * (length >> 12)
+    if length & INSIDE:
+        sums.append(sum_of(bytes(length & INSIDE)))
+    return sums
+
+
+def are_known(sums: array[int]) -> bool:
+    raw = sums.tobytes()  # these searches make no integers, and nearly always decide
+    return (_NOT_RECORDED not in raw or 0 not in sums) and (_NOT_VERIFIED not in raw or UNKNOWN not in sums)
+
+
+def mismatches(data: memoryview, sums: array[int]) -> list[int]:
+    """The numbers of the blocks of ``data`` that have a known checksum, and differ from it."""
+    found = checksums_of(data)
+    if found == sums:
+        return []
+    return [at for at, (one, known) in enumerate(zip(found, sums, strict=True)) if known not in (one or 1, 0, UNKNOWN)]
+
+
+def side_path(directory: str, pack: int) -> str:
+    return f"{directory}/{pack:08x}.sums"
+
+
+def position_of(address: int) -> int:
+    """Where the side file has the checksum of the block at this address."""
+    return _FIRST_AT + ((address & OFFSET_MASK) >> 10)
+
+
+def is_foreign(path: str, pack: int) -> bool:
+    """Whether the file is something else than the side file of this pack.
+
+    :raises OSError: it cannot be read.
+    """
+    with file_io.opened(path, os.O_RDONLY | os.O_NONBLOCK) as fd:
+        header = os.pread(fd, _HEADER.size, 0)
+    return any(header) and header != _HEADER.pack(_MAGIC, pack)  # a power loss may have left the header unwritten
+
+
+class SideFiles:
+    """The side files of one disk. Thread-safe. Methods raise the errors of the store contract."""
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._open: dict[int, Ticket] = {}
+        self._open_max = open_files_max()
+        self._dirty: dict[int, Ticket] = {}
+        self._named = False  # a name has changed since the last flush
+        self._nowait = True
+        self._names = threading.RLock()  # held briefly, while a file is opened, created or removed
+        self._writing = threading.Lock()
+        self.losses = 0
+        """How many files were lost since the start."""
+
+    def _ticket(self, pack: int) -> Ticket | None:
+        """The open file; ``None`` if there is none."""
+        with self._names:
+            path = side_path(self._directory, pack)
+            try:
+                ticket = new_ticket(path, os.open(path, os.O_RDWR))
+            except OSError as error:
+                if error.errno in BUSY:
+                    raise self._disk.trouble(error, f"opening {path}") from error
+                return None
+            if len(self._open) >= self._open_max:
+                del self._open[next(iter(self._open))]
+            return self._open.setdefault(pack, ticket)
+
+    def close_idle(self) -> None:
+        with self._names:
+            self._open.clear()
+
+    def close(self) -> None:
+        self.close_idle()
+        self._dirty = {}
+
+    # ---- reads
+
+    def read(self, address: int, count: int, *, wait: bool) -> array[int] | None:
+        """The checksums of ``count`` blocks. Without ``wait``, ``None`` if the page cache lacks them."""
+        ticket = self._open.get(address >> 32)
+        if ticket is None and (ticket := self._ticket(address >> 32)) is None:
+            return array("I", bytes(4 * count))
+        raw = memoryview(bytearray(4 * count))
+        try:
+            if wait:
+                file_io.read_all(ticket.fd, raw, position_of(address))
+            elif not self._nowait or read_cached(ticket.fd, raw, position_of(address)) < len(raw):
+                return None
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            if not wait:  # a read that may wait reports any real error
+                self._nowait = error.errno not in file_io.NO_NOWAIT
+                return None
+            self._give_up(address >> 32, error)
+            return array("I", bytes(4 * count))
+        sums = array("I")
+        sums.frombytes(raw)
+        return sums
+
+    # ---- writes
+
+    def reserve(self, pack: int, length: int) -> None:
+        """Allocates the space for a pack of that length if it can, so that a checkpoint does not lack it."""
+        with suppress(OSError):
+            self._prepare(pack, position_of(length))
+
+    def _prepare(self, pack: int, size: int) -> Ticket:
+        """The file that has this name now, with at least that size. :raises OSError: it cannot be made."""
+        path = side_path(self._directory, pack)
+        with self._names:
+            ticket = new_ticket(path, os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE))
+            status, former = os.fstat(ticket.fd), self._open.get(pack)
+            if former is not None and not os.path.samestat(status, os.fstat(former.fd)):
+                self.losses += 1
+            self._open[pack] = ticket
+            if not status.st_size:
+                self._named = True
+                os.pwrite(ticket.fd, _HEADER.pack(_MAGIC, pack), 0)
+            if status.st_size < size:
+                file_io.reserve_range(ticket.fd, status.st_size, size - status.st_size)
+                os.ftruncate(ticket.fd, size)
+        return ticket
+
+    def write(self, runs: Mapping[int, Buffer], packs: Mapping[int, Pack]) -> None:
+        """Writes checksums, by the address of their first block. It skips the packs that are not in use any more."""
+        by_pack: dict[int, list[tuple[int, Buffer]]] = {}
+        for address in sorted(runs, reverse=True):  # in this order, the extension checks each file once
+            by_pack.setdefault(address >> 32, []).append((position_of(address), runs[address]))
+        with self._writing:
+            for pack, parts in by_pack.items():
+                if (known := packs.get(pack)) is not None:
+                    self._write(pack, parts, max(position_of(known.length), parts[0][0] + len(parts[0][1])))
+
+    def _write(self, pack: int, parts: Sequence[tuple[int, Buffer]], size: int) -> None:
+        ticket = self._open.get(pack) or self._ticket(pack)
+        if ticket and native_io.write_parts(tuple([(ticket, *part) for part in parts]), True) == len(parts):
+            self._dirty.setdefault(pack, ticket)
+            return
+
+        def write() -> None:
+            self._dirty[pack] = ticket = self._prepare(pack, size)
+            for at, data in parts:
+                file_io.write_all(ticket.fd, memoryview(data), at)
+
+        try:
+            Reserve(self._directory).use(write)
+        except OSError as error:
+            self._give_up(pack, error)
+
+    def flush(self) -> None:
+        """Makes all writes so far durable."""
+        with self._writing:
+            dirty, named = self._dirty.copy(), self._named
+            self._named = False
+            try:
+                file_io.flush_all([ticket.fd for ticket in dirty.values()])
+                if named:
+                    file_io.sync_directory(self._directory)
+            except OSError as error:
+                self._named |= named
+                trouble = self._disk.trouble if error.errno in BUSY else self._disk.lose
+                raise trouble(error, f"flushing the checksums in {self._directory}") from error
+            self._dirty.clear()
+
+    # ---- freeing and damage
+
+    def punch(self, address: int, length: int) -> None:
+        """Frees the pages that have only the checksums of this range, which is never used again."""
+        begin, end = position_of(address) + INSIDE & ~INSIDE, position_of(address) + (length >> 10) & ~INSIDE
+        if begin < end and (ticket := self._open.get(address >> 32) or self._ticket(address >> 32)) is not None:
+            with suppress(OSError):
+                file_io.punch_hole(ticket.fd, begin, end - begin)
+
+    def remove(self, pack: int) -> None:
+        path = side_path(self._directory, pack)
+        with self._names:
+            self._open.pop(pack, None)
+            self._dirty.pop(pack, None)
+            self._named = True
+            try:
+                remove_path(path)
+            except OSError as error:
+                raise self._disk.trouble(error, f"removing {path}") from error
+
+    def _give_up(self, pack: int, why: OSError | str) -> None:
+        path = side_path(self._directory, pack)
+        if isinstance(why, OSError) and why.errno in BUSY:
+            raise self._disk.trouble(why, f"using {path}") from why
+        self._disk.check()
+        reason = why if isinstance(why, str) else why.strerror
+        logger.warning("%s: %s; the scrub computes the checksums of this pack again", path, reason)
+        self.losses += 1
+        self.remove(pack)
+
+    def numbers(self) -> list[int]:
+        """The packs that have a side file."""
+        try:
+            return sorted(int(name[:8], 16) for name in os.listdir(self._directory) if _NAME.fullmatch(name))
+        except OSError as error:
+            raise self._disk.trouble(error, f"listing {self._directory}") from error
+
+    def remove_all(self, packs: Iterable[int]) -> None:
+        """Durably removes these files."""
+        for pack in packs:
+            self.remove(pack)
+        self.flush()
+
+    def check(self, packs: Mapping[int, Pack]) -> bool:
+        """Removes the files that are damaged. Returns whether each pack has a complete one."""
+        complete = True
+        for pack, known in packs.items():
+            path = side_path(self._directory, pack)
+            try:
+                if is_foreign(path, pack):
+                    self._give_up(pack, "it is damaged")
+                complete &= os.stat(path).st_size >= position_of(known.length)
+            except FileNotFoundError:
+                complete = False
+            except OSError as error:
+                self._give_up(pack, error)
+                complete = False
+        return complete

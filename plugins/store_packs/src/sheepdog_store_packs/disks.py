@@ -9,12 +9,15 @@ from contextlib import contextmanager
 from itertools import product
 from typing import NamedTuple
 
-from sheepdog.api import INDEX_MASK, ConfigError, Disk, FileStore, Lineage, ShardKey, StoreBusy, StoreError
+from sheepdog.api import INDEX_MASK, ConfigError, Disk, DiskSet, Lineage, ShardKey, StoreBusy, StoreError, StoreOptions
 from sheepdog_store_packs import building
-from sheepdog_store_packs.disk import PackDisk, had_packs, has_packs
+from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import LIVE, Layout, Name, lock_number
+from sheepdog_store_packs.layout_table import TABLE_BYTES
 from sheepdog_store_packs.reclaim import Reclaimer
 from sheepdog_store_packs.records import name_of
+from sheepdog_store_packs.restoring import attribute_of, has_packs
+from sheepdog_store_packs.verifying import Importer
 
 logger = logging.getLogger(__name__)
 
@@ -39,17 +42,18 @@ class Found(NamedTuple):
 
 
 class PackDisks:
-    """The packs of all disks. Thread-safe. The file store owns the disks, and this class follows it."""
+    """The packs of all disks. Thread-safe."""
 
-    def __init__(self, files: FileStore, *, durable: bool, direct: bool, used_before: bool) -> None:
-        """Opens the packs that exist. A disk with unusable packs is dropped from the file store.
+    def __init__(self, disks: DiskSet, options: StoreOptions, remove_disk: Callable[[str], None]) -> None:
+        """Opens the packs that exist.
 
-        :param used_before: the node has used this store, so a disk that has had packs must still have them.
+        :param remove_disk: is called for a disk with unusable packs.
         :raises ConfigError: no disk is left.
         """
-        self._files = files
-        self._durable = durable
-        self._direct = direct
+        self.set = disks
+        self._options = options
+        self._flush_marks: Callable[[], None] = lambda: None
+        self._importers: dict[PackDisk, Importer] = {}
         self._lock = threading.Lock()
         self._reclaimers: dict[PackDisk, Reclaimer] = {}
         self.lineage: Lineage = NoLineage()
@@ -57,20 +61,58 @@ class PackDisks:
         self.open = tuple[PackDisk, ...]()
         self.moves = 0
         """Grows before a shard disappears from one place after it has appeared in another."""
-        for disk in files.paths.disks:
+        for disk in disks.paths.disks:
             try:
-                if has_packs(disk) or (used_before and had_packs(disk)):
-                    self._add(PackDisk(disk, durable=durable, direct=direct))
+                # If the node has used this store, a disk that has had packs must still have them.
+                if has_packs(disk) or (not options.replacing and attribute_of(disk.path) is not None):
+                    self._add(disk)
             except StoreError as error:
-                if len(files.paths.disks) == 1:
+                if len(disks.paths.disks) == 1:
                     raise ConfigError(str(error)) from error
                 logger.error("%s", error)
-                files.remove_disk(disk.path)
+                remove_disk(disk.path)
 
-    def _add(self, disk: PackDisk) -> PackDisk:
-        self._reclaimers[disk] = Reclaimer(disk)
+    def _add(self, directory: Disk) -> PackDisk:
+        options = self._options
+        disk = PackDisk(
+            directory, durable=options.durable, direct=options.direct_io, saved_checksums=options.saved_checksums
+        )
+        disk.flush_marks = self._flush_marks
+        self._reclaimers[disk], self._importers[disk] = Reclaimer(disk), Importer(disk)
         self.open += (disk,)
+        for one in self.open:
+            one.table.bytes_max = TABLE_BYTES // len(self.open)
         return disk
+
+    def cover_marks(self, flush_marks: Callable[[], None]) -> None:
+        """See ``ChecksummedStore``."""
+        with self._lock:
+            self._flush_marks = flush_marks
+            for disk in self.open:
+                disk.flush_marks = flush_marks
+
+    # ---- background work
+
+    @property
+    def has_work(self) -> bool:
+        """Whether ``work`` has anything to do. Never waits."""
+        starting = (disk.table.filled_to is not None or one.is_due for disk, one in self._usable_importers())
+        return any(starting) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
+
+    def work(self) -> None:
+        """Does a step of each disk's work: freeing space, filling the layout table, importing checksums."""
+        for reclaimer in list(self._reclaimers.values()):
+            reclaimer.step()
+        for disk, importer in self._usable_importers():
+            if disk.table.filled_to is not None:
+                disk.fill_table()
+            elif importer.is_due:
+                importer.step()
+
+    def _usable_importers(self) -> list[tuple[PackDisk, Importer]]:
+        return [(disk, importer) for disk, importer in list(self._importers.items()) if not disk.alarm.reason]
+
+    # ---- the start and the end
 
     def drop_doubles(self) -> None:
         """Keeps only the newest version of a shard that a crashed move or a returning disk has left on two disks."""
@@ -106,6 +148,7 @@ class PackDisks:
             self.open = tuple(disk for disk in self.open if disk not in closing)
         for disk in closing:
             self._reclaimers.pop(disk, None)
+            self._importers.pop(disk, None)
             disk.close()
 
     def reclaimer(self, disk: PackDisk) -> Reclaimer:
@@ -114,13 +157,10 @@ class PackDisks:
             raise StoreBusy(f"{disk.disk.path} is no longer in use")
         return found
 
-    def reclaimers(self) -> list[Reclaimer]:
-        return list(self._reclaimers.values())
-
     # ---- where a shard belongs
 
     def home_disk(self, oid: int) -> Disk:
-        return self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)), self.disks_for(oid))
+        return self.set.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)), self.disks_for(oid))
 
     def home_path(self, oid: int) -> str:
         return self.home_disk(oid).path
@@ -132,14 +172,14 @@ class PackDisks:
             if opened.disk is disk:
                 return opened
         with self._lock:
-            if disk not in self._files.paths.disks:
+            if disk not in self.set.paths.disks:
                 raise StoreBusy(f"{disk.path} is no longer in use")
             found = next((opened for opened in self.open if opened.disk is disk), None)
-            return found or self._add(PackDisk(disk, durable=self._durable, direct=self._direct))
+            return found or self._add(disk)
 
     def ready_home(self, oid: int) -> PackDisk | None:
         """The disk for a new shard, if no other one has the object, and a change there needs no waiting."""
-        if self._direct or not self._durable:
+        if self._options.direct_io or not self._options.durable:
             return None
         home, found = self.home_disk(oid), None
         for disk in self.open:
@@ -147,7 +187,7 @@ class PackDisks:
                 found = disk
             elif not disk.lacks(oid):
                 return None
-        return None if found is None or found.backlog or found.files.punching else found
+        return None if found is None or not found.is_ready or found.files.punching else found
 
     # ---- where it is
 
@@ -159,6 +199,14 @@ class PackDisks:
         """The disk and the layout, if that is cached. Never waits; ``None`` proves nothing."""
         for disk in self.open:
             layout = disk.cache.get(name)
+            if layout is not None:
+                return disk, layout
+        return None
+
+    def try_find(self, name: tuple[int, int, int]) -> tuple[PackDisk, Layout] | None:
+        """As ``PackDisk.try_find``, with the disk."""
+        for disk in self.open:
+            layout = disk.try_find(name)
             if layout is not None:
                 return disk, layout
         return None
@@ -185,20 +233,19 @@ class PackDisks:
             return found
 
     def leaving(self, name: Name, target: PackDisk) -> Found | None:
-        """The version, if another disk has it. Commits that disk, so that no replay needs the version as a source."""
+        """The version, if another disk has it. Syncs that disk, whose log then has all changes of the version."""
         found = self.find(name) if len(self.open) > 1 else None
         if found is None or found.disk is target:
             return None
-        found.disk.commit()
+        found.disk.sync()
         return found
 
     def supersede(self, name: Name, old: Found) -> None:
-        """Removes a version whose successor is committed on another disk. Also after an error, no lookup finds it."""
+        """Removes a version whose successor is durable on another disk. Also after an error, no lookup finds it."""
         (disk, layout), number = old, lock_number(name.oid)
         with disk.lock_of(number):
             self.moves += 1
             building.replace(disk, name, None, layout)
-        disk.sums.drop([layout.serial])
         self.reclaimer(disk).run([(layout.family, number)])
 
     def remove(self, name: Name, *, keep: PackDisk | None = None) -> bool:
@@ -217,7 +264,6 @@ class PackDisks:
         """
         for disk, first in product(self.open if only is None else (only,), range(0, len(names), REMOVED_AT_ONCE)):
             families, found = {}, disk.identify(names[first : first + REMOVED_AT_ONCE])
-            disk.sums.drop([serial for _, serial in found.values()])
             for name, (family, _) in found.items():
                 families[family] = number = lock_number(name.oid)
                 with disk.lock_of(number), disk.lock:
@@ -229,7 +275,7 @@ class PackDisks:
     def drop(self, disk: PackDisk, name: Name, *, before: PackDisk | None = None) -> tuple[int, int] | None:
         """Removes the version from one disk, without a commit. Returns its family and lock number, if it was there.
 
-        :param before: has the successor of this version, and commits it first.
+        :param before: has the successor of this version, and makes it durable first.
         """
         number = lock_number(name.oid)
         with disk.lock_of(number):
@@ -238,9 +284,7 @@ class PackDisks:
             if family is None:
                 return None
             if before is not None:
-                before.commit()
+                before.sync()
                 self.moves += 1
-            if layout is not None and name.epoch >= LIVE:
-                disk.sums.drop([layout.serial])
             building.replace(disk, name, None, layout)
             return family, number

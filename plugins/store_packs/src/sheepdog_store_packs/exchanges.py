@@ -32,12 +32,14 @@ class Exchanges:
             serial = disk.new_serial()
             name = spare_name(key, serial)
             try:
-                building.build(disk, name, live.size, [(0, memoryview(data))], reserve=live.reserved)
+                disk.make_room(key.oid)
+                content = building.Content(live.size, [(0, memoryview(data))], live.reserved)
+                building.build(disk, name, content, syncs=durable)
             except StoreFull:
                 return None
             self._staged[name] = live.serial
-        if durable:
-            disk.commit()
+        if durable or not disk.durable:
+            disk.sync((key.oid,))
         return Staged(key, serial, live.serial)
 
     def unstage(self, staged: Staged) -> None:
@@ -71,7 +73,7 @@ class Exchanges:
         return True
 
     def put_back(self, key: ShardKey, old: int) -> bool:
-        """As ``ObjectStore.put_back``, and always commits."""
+        """As ``ObjectStore.put_back``, and always durable."""
         with self._disks.locked(Name(*key)) as found:
             if found is None:
                 raise ObjectNotFound(f"no object oid={key.oid:016x}")
@@ -79,7 +81,7 @@ class Exchanges:
                 return False
         self._kept.discard(spare_name(key, old))
         self.release([(key, found.layout.serial)])
-        found.disk.commit()
+        found.disk.sync()
         return True
 
     def release(self, versions: Iterable[tuple[ShardKey, int]] | None) -> None:

@@ -19,7 +19,9 @@ from typing import NamedTuple
 
 from sheepdog.api import (
     ROOM_BYTES,
+    Buffer,
     Disk,
+    Reserve,
     StoreBusy,
     StoreDamaged,
     StoreError,
@@ -33,16 +35,15 @@ from sheepdog.api import (
     remove_path,
 )
 from sheepdog_store_packs.alarm import Alarm
-from sheepdog_store_packs.constants import BUSY, FILE_MODE, INSIDE
+from sheepdog_store_packs.checksums import SideFiles
+from sheepdog_store_packs.constants import BUSY, FILE_MODE, INSIDE, OFFSET_MASK, open_files_max
 from sheepdog_store_packs.records import Pack, State
 from sheepdog_store_packs.stamps import STAMP_BYTES, Stamp, pack_numbers, pack_path, read_block, read_stamp
 
 PACK_BYTES = 1 << 30  # a larger slot has a pack of its own
 GROWTH_BYTES = 64 << 20
-OPEN_MAX = 512  # packs without unflushed writes
+ALIGNED_BYTES = 4 << 20  # a slot of a multiple of this size has its checksums in whole pages of the side file
 READ_ERRORS_MAX = 16  # with more, the disk counts as failed
-OFFSET_MASK = (1 << 32) - 1
-_NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 
 
 class Loss(NamedTuple):
@@ -66,6 +67,7 @@ class PackFiles:
         self._direct = direct
         self._nowait = not direct
         self._open: dict[int, Ticket] = {}
+        self._open_max = open_files_max()
         self._dirty: dict[int, Ticket] = {}
         self._flushed: set[int] = set()  # of the others, an earlier process may have left writes in the page cache
         self._unstamped: set[int] = set()  # changed and flushed since their stamp
@@ -76,6 +78,8 @@ class PackFiles:
         self._grown = 0  # size of the pack that is being filled
         self._read_errors = 0
         self._closed = False
+        self.side = SideFiles(disk, directory)
+        """Their checksums."""
         self.punching: list[int] = []
         """The packs in which a hole is being punched. Writes to them would wait."""
         self.packs = packs
@@ -164,10 +168,40 @@ class PackFiles:
             numbers = pack_numbers(self._directory)
         return [self.path(pack) for pack in numbers if pack not in self.packs and pack < below]
 
-    def remove_uncommitted(self, state: State) -> None:
-        """At the start, removes what a crash has left behind the last committed slot. The stamps must prove that."""
+    def restore(self, pack: int, length: int) -> None:
+        """At the start, gives the pack the length that the log names. A power loss may have undone its creation."""
+        known = self.packs.get(pack)
+        self.packs[pack] = Pack(length) if known is None else known._replace(length=max(length, known.length))
+        if pack in self.losses:
+            return
+
+        def extend() -> None:
+            fd = os.open(self.path(pack), os.O_WRONLY | os.O_CREAT, FILE_MODE)
+            try:
+                if (size := os.fstat(fd).st_size) < STAMP_BYTES and known is None:
+                    file_io.write_all(fd, memoryview(Stamp(0, self.commits).pack(pack)), 0)
+                if size < length:
+                    os.ftruncate(fd, length)
+            finally:
+                os.close(fd)
+
+        with self._errors(f"restoring {self.path(pack)}"):
+            Reserve(self._directory).use(extend)
+        self._named = max(self._named, pack) if known is None else self._named
+
+    def has_slot(self, address: int) -> bool:
+        """Whether the address lies in a pack that is in use."""
+        known = self.packs.get(address >> 32)
+        return known is not None and address & OFFSET_MASK < known.length and not self.is_gone(address >> 32)
+
+    def remove_uncommitted(self, state: State, end: int) -> None:
+        """At the start, removes what a crash has left behind the last durable slot. The stamps must prove that.
+
+        :param state: of the index.
+        :param end: of the slots that the index or the log has.
+        """
         with self._errors("opening the packs"):
-            last, length = state.end >> 32, state.end & OFFSET_MASK
+            last, length = end >> 32, end & OFFSET_MASK
             known = self.packs.get(last)
             if known is not None and (known.length, known.stamp_at) == (length, 0) and last not in self.losses:
                 stamp = read_stamp(self._directory, last, 0)
@@ -243,7 +277,7 @@ class PackFiles:
                 ticket = new_ticket(path, os.open(path, os.O_RDWR))
             except OSError as error:
                 raise self._unusable(pack, error) from error
-            if len(self._open) >= OPEN_MAX:
+            if len(self._open) >= self._open_max:
                 with suppress(StopIteration, RuntimeError):  # another thread changes the table
                     self._open.pop(next(iter(self._open)), None)
             ticket = self._open.setdefault(pack, ticket)
@@ -265,11 +299,13 @@ class PackFiles:
 
     def close_idle(self) -> None:
         self._open.clear()
+        self.side.close_idle()
 
     def close(self) -> None:
         self._closed = True
         self._open.clear()
         self._dirty.clear()
+        self.side.close()
 
     # ---- space
 
@@ -279,15 +315,17 @@ class PackFiles:
         if self._closed:
             raise StoreBusy(f"{self._disk.path} is no longer in use")
         filled = self.end & OFFSET_MASK
+        if filled and size and not size % ALIGNED_BYTES:
+            filled += (STAMP_BYTES - filled) % ALIGNED_BYTES
         if filled and (filled + size > PACK_BYTES + STAMP_BYTES or self.end >> 32 in self.losses):
             self.end, filled = ((self.end >> 32) + 1) << 32, 0
         while not filled and os.path.lexists(self.path(self.end >> 32)):
             self.end += 1 << 32
         pack, filled = self.end >> 32, filled or self._create(self.end >> 32)
-        self.end = pack << 32 | filled
+        self.end = max(self.end, pack << 32 | STAMP_BYTES)
         if filled + size > self._grown:
             self._grow(pack, filled + size)
-        self.end += size
+        self.end = (pack << 32 | filled) + size
         self.packs[pack] = Pack(filled + size, 0, self.packs[pack].version)
         return self.end - size
 
@@ -312,6 +350,7 @@ class PackFiles:
             ticket = self._checked(pack, self.end & OFFSET_MASK)
             grown = -(-(needed - STAMP_BYTES) // GROWTH_BYTES) * GROWTH_BYTES + STAMP_BYTES
             os.ftruncate(ticket.fd, grown)
+        self.side.reserve(pack, grown)
         self._grown = grown
         self._dirty.setdefault(pack, ticket)
 
@@ -345,6 +384,11 @@ class PackFiles:
         finally:
             self.punching.remove(pack)
 
+    def free(self, address: int, length: int) -> None:
+        """As ``punch``, for whole slots, whose checksums are freed too."""
+        self.punch(address, length)
+        self.side.punch(address, length)
+
     def stored(self, address: int, length: int) -> list[tuple[int, int]]:
         """The ranges (begin, end), relative to ``address``, that may hold data."""
         start = address & OFFSET_MASK
@@ -372,6 +416,7 @@ class PackFiles:
             table.pop(pack, None)
         self._flushed.discard(pack)
         self._unstamped.discard(pack)
+        self.side.remove(pack)
         with self._errors("removing a pack"):
             remove_path(self.path(pack))
 
@@ -390,6 +435,27 @@ class PackFiles:
         except OSError as error:
             raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
         self._dirty.setdefault(pack, ticket)
+
+    def write_many(self, parts: Sequence[tuple[int, Buffer]]) -> None:
+        """Writes each (address, data) in order. It leaves out what lies in a lost part of a pack."""
+        if self.losses:
+            parts = [(address, data) for address, data in parts if not self._is_cut_off(address, len(data))]
+        opened, done = self._open.get, 0
+        native_parts = [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, data) for at, data in parts]
+        if (
+            parts
+            and not self._direct
+            and all(one and len(data) <= file_io.FOLIO_BYTES_MAX for one, _, data in native_parts)
+        ):
+            done = native_io.write_parts(tuple(native_parts), False)
+            for (address, _), (ticket, _, _) in zip(parts[:done], native_parts, strict=False):
+                self._dirty.setdefault(address >> 32, ticket)
+        for address, data in parts[done:]:
+            self.write(address, memoryview(data))
+
+    def _is_cut_off(self, address: int, length: int) -> bool:
+        end = (address & OFFSET_MASK) + length
+        return any(loss.end == OFFSET_MASK and loss.begin < end for loss in self.losses.get(address >> 32, ()))
 
     def read(self, address: int, buffer: memoryview) -> None:
         pack, offset = address >> 32, address & OFFSET_MASK
@@ -418,7 +484,7 @@ class PackFiles:
         try:
             return read_cached(self._checked(pack).fd, buffer, offset) == len(buffer)
         except OSError as error:  # a read that may wait reports it
-            if error.errno in _NO_NOWAIT:
+            if error.errno in file_io.NO_NOWAIT:
                 self._nowait = False
             return False
 
@@ -443,6 +509,10 @@ class PackFiles:
         return True
 
     # ---- flushes
+
+    def dirty(self) -> set[int]:
+        """The packs with changes that are not flushed."""
+        return set(self._dirty.copy())
 
     def write_out(self, slots: Iterable[tuple[int, int]]) -> None:
         """Writes the changed pages of these slots (address, length) to the disk, which leaves less for ``flush``."""

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import tempfile
 import threading
+from array import array
 from collections.abc import Callable, Iterator
 from typing import IO, TypeAlias
 
-from sheepdog.api import Buffer, Disk, Incoming, ObjectStore, ShardKey, file_io, held
+from sheepdog.api import Buffer, Disk, Incoming, ObjectStore, ShardKey, file_io
 from sheepdog_store_packs.building import PART_BYTES
 
 MEMORY_BYTES_MAX = 16 << 20  # of a shard whose pieces wait in memory; those of a larger one wait in a file
@@ -26,17 +27,21 @@ class IncomingShard(Incoming):
         size_bytes: int,
         *,
         can_share: Callable[[ShardKey], bool],
-        create: Callable[[ShardKey | Pieces, bool], None],
+        copy: Callable[[ShardKey, Incoming], array[int] | None],
+        create: Callable[[ShardKey | Pieces, array[int] | None, bool], None],
     ) -> None:
         """
         :param disk: for the file of a large shard.
+        :param copy: writes the data of a live shard to the ``Incoming``, and returns the checksums that it must keep.
         :param create: makes the shard, durably or not, from the blocks of another one or from pieces.
         """
         self._store = store
         self._disk = disk
         self._size_bytes = size_bytes
         self._can_share = can_share
+        self._copy = copy
         self._create = create
+        self._sums: array[int] | None = None
         self._source: ShardKey | None = None
         self._pieces: dict[int, bytes | int] = {}  # by offset: the data, or its length in the file
         self._file: IO[bytes] | None = None
@@ -65,9 +70,8 @@ class IncomingShard(Incoming):
         return True
 
     def copy(self, source: ShardKey) -> None:
-        """Takes the data of another live shard as the pieces, without its zeros."""
-        for offset, data in held(self._store, source):
-            self.write(data, offset_bytes=offset)
+        """Takes the data of another live shard as the pieces. A corrupt block stays detectable."""
+        self._sums = self._copy(source, self)
 
     def _read_pieces(self) -> Iterator[tuple[int, memoryview]]:
         for offset, piece in sorted(self._pieces.items()):
@@ -83,7 +87,7 @@ class IncomingShard(Incoming):
 
     def finish(self, *, durable: bool) -> None:
         try:
-            self._create(self._source or self._read_pieces, durable)
+            self._create(self._source or self._read_pieces, self._sums, durable)
         finally:
             self.discard()
 

@@ -7,11 +7,9 @@ wait for a commit.
 
 from __future__ import annotations
 
-import heapq
 import os
 import sqlite3
 import threading
-from array import array
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, starmap
@@ -43,6 +41,9 @@ LOG, SHARED_MEMORY = "-wal", "-shm"  # suffixes of SQLite's files; only earlier 
 ROWS_AT_ONCE = 64  # of one statement
 PAGE_ROWS = 4096  # of one query in a long listing
 
+LAYOUT_PAGE_ROWS = 1024  # of one query that returns whole layouts
+
+_FULL = b"\1" * 1024  # the layers of most shards
 _UPDATE = ", ".join(f"{field} = excluded.{field}" for field in (*Row._fields, "checksum"))
 _NAMED = f"(VALUES {{}}) CROSS JOIN shards ON ({NAME}) = (column1, column2, column3, column4)"
 _IOERR_CORRUPTFS = sqlite3.SQLITE_IOERR | 33 << 8  # Python has a name for it only with SQLite 3.34 or later
@@ -73,6 +74,7 @@ class Index:
         self._disk = disk
         self._path = os.path.join(directory, FILE)
         self._alarm = alarm
+        self._durable = durable
         self.reserve = Reserve(directory)
         self._reading = threading.Lock()
         self._inspecting = threading.Lock()
@@ -182,6 +184,9 @@ class Index:
             raise self.damaged("its state is missing")
         return State(*rows[0])
 
+    def format(self) -> int:
+        return int(self._query("PRAGMA user_version")[0][0])
+
     def packs(self) -> dict[int, Pack]:
         rows = self._checked("SELECT pack, length, stamp_at, version, checksum FROM packs")
         return {row[0]: Pack(*row[1:]) for row in rows}
@@ -289,9 +294,26 @@ class Index:
             for _, low, shard, high, used, shared in zip(*[iter(numbers)] * 6, strict=False):
                 yield name_of(low, shard, high, LIVE), used, shared
 
-    def serials(self) -> Iterator[int]:
-        """The serials of all versions, sorted. A row that is renamed meanwhile moves to the end, and is not missed."""
-        return heapq.merge(*(array("q", sorted(numbers[1::2])) for numbers in self._scan(("serial",))))
+    def live_rows(self, after: int) -> tuple[int | None, list[tuple[Name, Row]]]:
+        """The live shards in the next page of rows, and the last rowid of that page; ``None`` if there is no page."""
+        numbers = " || ' ' || ".join(("rowid", *NAME.split(", "), *Row._fields[:6], "checksum", "hex(slots)"))
+        layers = f"CASE layers WHEN x'{_FULL.hex()}' THEN '-' ELSE hex(layers) END"
+        page = f"SELECT rowid, * FROM shards WHERE rowid > ? ORDER BY rowid LIMIT {LAYOUT_PAGE_ROWS}"
+        text = self._query(f"SELECT group_concat({numbers} || ' ' || {layers}, ',') FROM ({page})", after)[0][0]
+        last, found = after, []
+        try:
+            for line in text.split(",") if text else ():
+                *fields, slots, blocks = line.split(" ")
+                rowid, *values, checksum = map(int, fields)
+                blobs = bytes.fromhex(slots), _FULL if blocks == "-" else bytes.fromhex(blocks)
+                if values[3] == LIVE:
+                    found.append(self._shard((*values, *blobs, checksum)))
+                last = max(last, rowid)
+        except (ValueError, IndexError):
+            raise self.damaged("a number is none") from None
+        if text and last <= after:
+            raise self.damaged("its rows are out of order")
+        return last if text else None, found
 
     def _scan(self, fields: Sequence[str], condition: str = "true") -> Iterator[list[int]]:
         """The rowid and these fields of each such shard, as one list for each page."""
@@ -361,6 +383,19 @@ class Index:
         """Makes the commits so far survive a power loss, even if the index is not durable."""
         with self._changing(), full_as_oserror(self._path):
             self._writer.execute("PRAGMA wal_checkpoint").fetchall()
+
+    def set_format(self, number: int) -> None:
+        """Durably sets the format that the database states."""
+
+        def write() -> None:
+            with full_as_oserror(self._path):
+                self._writer.execute(f"PRAGMA user_version = {number}")
+
+        if self.format() != number:
+            with self._changing():
+                self.reserve.use(write)
+            if not self._durable:
+                self.flush()
 
     def thaw(self) -> None:
         """Unfreezes all families."""

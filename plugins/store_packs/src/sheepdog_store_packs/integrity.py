@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -31,7 +30,6 @@ logger = logging.getLogger(__name__)
 REWRITES_MAX = 8  # of one index since the start; with more, the disk counts as failed
 RELEASED_AT_ONCE = 256
 NOTE_CHARACTERS_MAX = 300
-BUILDING_NS_MAX = 3600 * 10**9  # a younger checksum record may belong to a shard that has no row yet
 
 
 class PackIntegrity(Integrity):
@@ -65,17 +63,12 @@ class PackIntegrity(Integrity):
         """As ``check``, and also reads each index completely.
 
         :param again: also one that has been verified since the start, and each row, which its next use does anyway.
-            That also drops the checksum records which lost shards and crashes have left behind.
         """
         self.check()
         for disk in self._disks.open:
             if (again or not disk.verified) and not disk.alarm.reason:
                 with suppress(StoreDamaged):
                     disk.index.verify(rows=again)
-                    if again:
-                        end = disk.new_serial() - BUILDING_NS_MAX
-                        disk.commit()
-                        disk.sums.keep_only(disk.index.serials(), end)
                 disk.verified = True
 
     # ---- repairs
@@ -105,7 +98,7 @@ class PackIntegrity(Integrity):
                 lost.update(_lost_shards(disk, unwritten=True))
                 logger.error("%s: %s lost", disk.disk.path, plural(len(lost), "replica is", "replicas are"))
             elif not all(map(disk.files.is_gone, list(disk.files.losses))):
-                disk.commit_stopped()  # a pending change may hide a layout that would read zeros after a crash
+                disk.commit()  # a pending change may hide a layout that would read zeros after a crash
                 disk.files.forget_losses()
             disk.lost = lost
         except StoreDamaged:
@@ -139,10 +132,7 @@ class PackIntegrity(Integrity):
         """Keeps a damaged write log with the packs, and reports that shards may be missing, as for a damaged index."""
         for disk in self._disks.open[:1]:
             try:
-                kept = salvage.write_note(disk.directory, reason)
-                for number, path in enumerate(paths):
-                    with suppress(OSError):
-                        shutil.move(path, f"{kept}.log{number}")
+                salvage.keep_log(disk.directory, reason, paths)
             except OSError as error:
                 raise disk.disk.trouble(error, "keeping a damaged log") from error
             self._list_kept(disk)
@@ -150,6 +140,17 @@ class PackIntegrity(Integrity):
     @property
     def has_lost(self) -> bool:
         return any(disk.lost or self._kept.get(disk, ([], []))[0] for disk in self._disks.open)
+
+    @property
+    def is_outdated(self) -> bool:
+        return any(os.path.lexists(f"{disk.directory}/{salvage.OUTDATED}") for disk in self._disks.open)
+
+    def clear_outdated(self) -> None:
+        for disk in self._disks.open:
+            try:
+                remove_path(f"{disk.directory}/{salvage.OUTDATED}")
+            except OSError as error:
+                raise disk.disk.trouble(error, f"removing {salvage.OUTDATED}") from error
 
     def findings(self) -> list[Damage]:
         found = []
@@ -210,7 +211,7 @@ def _lost_shards(disk: PackDisk, *, unwritten: bool) -> Iterator[tuple[Name, int
 
     :param unwritten: also those that could write there, because the range is part of their private slot.
     """
-    losses, pending = {pack: list(its) for pack, its in list(disk.files.losses.items())}, disk.pending()
+    losses, pending = {pack: list(its) for pack, its in list(disk.files.losses.items())}, disk.pending_shards()
     unwritten = unwritten or any(map(disk.files.is_gone, losses))  # such a pack cannot be extended again
     families = set[int]().union(*map(disk.index.families_in, losses))
     for family in sorted(families):

@@ -19,7 +19,7 @@ LIVE = -1
 
 _RUN = re.compile(rb"(.)\1*", re.DOTALL)
 _NONZERO = re.compile(rb"\0*([^\0]+)")  # skips zeros much faster than a search does
-_PRIVATE = 1  # bit of a stored slot, whose address is a multiple of the block size
+PRIVATE = 1  # bit of a stored slot, whose address is a multiple of the block size
 
 
 class Name(NamedTuple):
@@ -91,8 +91,8 @@ class Layout:
     def of(cls, row: Row) -> Layout:
         layout = cls(row.size, row.family, row.serial)
         stored = array("Q", row.slots)
-        layout.slots += (slot & ~_PRIVATE for slot in stored)
-        layout.private = frozenset(layer for layer, slot in enumerate(stored, 1) if slot & _PRIVATE)
+        layout.slots += (slot & ~PRIVATE for slot in stored)
+        layout.private = frozenset(layer for layer, slot in enumerate(stored, 1) if slot & PRIVATE)
         layout.layers[: len(row.layers)] = row.layers
         layout.shared, layout.reserved = row.shared, bool(row.reserved)
         return layout
@@ -100,7 +100,7 @@ class Layout:
     def row(self) -> Row:
         slots = array("Q", self.slots)
         for layer in self.private:
-            slots[layer] |= _PRIVATE
+            slots[layer] |= PRIVATE
         layers = bytes(self.layers).rstrip(b"\0")
         used = len(layers) - layers.count(HOLE)
         shared = min(self.shared, used)
@@ -173,6 +173,14 @@ def _runs_without(layer: int) -> re.Pattern[bytes]:
 def marked_runs(marks: bytes | bytearray) -> Iterator[tuple[int, int]]:
     """The runs (first, end) of bytes that are not zero."""
     return (run.span(1) for run in _NONZERO.finditer(marks.rstrip(b"\0")))
+
+
+def runs_of(blocks: Iterable[int]) -> list[tuple[int, int]]:
+    """The runs (first, end) of these numbers."""
+    runs: list[tuple[int, int]] = []
+    for block in sorted(blocks):
+        runs.append((runs.pop()[0] if runs and runs[-1][1] == block else block, block + 1))
+    return runs
 
 
 def byte_ranges(runs: Iterable[tuple[int, int]], size: int) -> list[tuple[int, int]]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 
-from sheepdog.api import INDEX_MASK, Allocation, FileStore, ObjectStore, ShardKey, in_order
+from sheepdog.api import INDEX_MASK, Allocation, ObjectStore, ShardKey, in_order
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.disks import PackDisks
 from sheepdog_store_packs.layout import LIVE, Name
@@ -44,36 +44,32 @@ class KeyList:
 
 
 class PackedListings(ObjectStore):
-    """The listing methods of ``PackedStore``, which sets the attributes."""
+    """The listing methods of ``PackedStore``, which sets the attribute."""
 
-    files: FileStore
     _disks: PackDisks
-    _has_files: bool
 
     def keys(self) -> Iterator[ShardKey]:
-        if not self._disks.open:
-            return self.files.keys()
-        moves, found = self._disks.moves, KeyList()
-        found.add(self.files.keys() if self._has_files else ())
+        return iter(self._add_keys(KeyList(), self._disks.moves))
+
+    def _add_keys(self, found: KeyList, moves: int) -> KeyList:
+        """:param moves: the count of moves before the listing began."""
         # A shard that moves between two disks can be missed on both, but it moves only once.
         for _ in range(2):
             for disk in self._disks.open:
                 found.add_disk(disk)
             if moves == self._disks.moves:
                 break
-        return iter(found)
+        return found
 
     def existing(self, keys: Sequence[ShardKey]) -> set[ShardKey]:
-        moves, names = self._disks.moves, [Name(*key) for key in keys]
-        found = self.files.existing(keys) if self._has_files else set()
-        for disk in self.files.paths.disks:
-            disk.check()
-        for packs in self._disks.open:
-            found.update(name.key for name in packs.identify(names) if name not in packs.lost)
+        moves, names, found = self._disks.moves, [Name(*key) for key in keys], set[ShardKey]()
+        self._disks.set.check()
+        for disk in self._disks.open:
+            found.update(name.key for name in disk.identify(names) if name not in disk.lost)
         return found if moves == self._disks.moves else super().existing(keys)
 
     def inode_keys(self) -> Iterator[ShardKey]:
-        moves, found = self._disks.moves, set(self.files.inode_keys() if self._has_files else ())
+        moves, found = self._disks.moves, set[ShardKey]()
         for disk in self._disks.open:
             changes = disk.changes()
             names = {*disk.index.inode_names(), *(name for name in changes if name.oid >> 63 and name.epoch == LIVE)}
@@ -81,16 +77,10 @@ class PackedListings(ObjectStore):
         return in_order(found) if moves == self._disks.moves else super().inode_keys()
 
     def stale_keys(self) -> Iterator[tuple[ShardKey, int]]:
-        found = set(self.files.stale_keys()) if self._has_files else set()
-        found.update((name.key, name.epoch) for _, name in self._stale_names())
-        return in_order(found)
-
-    def _stale_names(self) -> Iterator[tuple[PackDisk, Name]]:
-        return ((disk, name) for disk in self._disks.open for name in disk.names(live=False) if name.epoch > LIVE)
+        names = (name for disk in self._disks.open for name in disk.names(live=False))
+        return in_order({(name.key, name.epoch) for name in names if name.epoch > LIVE})
 
     def allocations(self) -> Iterator[Allocation]:
-        if self._has_files:
-            yield from self.files.allocations()
         for disk in self._disks.open:
             disk.commit()
             for name, used, shared in disk.index.sizes():
@@ -98,9 +88,8 @@ class PackedListings(ObjectStore):
                     yield Allocation(name.key, used << 12, (used - shared) << 12)
 
     def misplaced(self) -> Iterable[ShardKey]:
-        found = set(self.files.keys()) if self._has_files else set()
-        if len(self.files.paths.disks) > 1:
-            for disk in self._disks.open:
-                path = disk.disk.path
-                found.update(name.key for name in disk.names(live=True) if self._disks.home_path(name.oid) != path)
+        found: set[ShardKey] = set()
+        for disk in self._disks.open if len(self._disks.set.paths.disks) > 1 else ():
+            path = disk.disk.path
+            found.update(name.key for name in disk.names(live=True) if self._disks.home_path(name.oid) != path)
         return sorted(found)

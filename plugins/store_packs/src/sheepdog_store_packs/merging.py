@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from sheepdog.api import StoreFull, is_overlay
-from sheepdog_store_packs import transfers
+from sheepdog_store_packs import writing
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, lock_number, marked_runs
 
@@ -57,13 +57,14 @@ def merge(disk: PackDisk, members: Mapping[Name, Layout], placement_oid: Callabl
 def _copy(disk: PackDisk, name: Name, source: Layout, moving: bytearray) -> int:
     """Returns a new slot that has the marked blocks."""
     disk.check_room(name, moving.count(1) << 12)
-    content = memoryview(bytearray(len(moving) << 12))
-    transfers.read(disk, source, content, 0)
     target = Layout(source.size, source.family, source.serial)
     disk.set_due(source.family, lock_number(name.oid))  # frees the old blocks, or the slot after a failure
-    slot = target.slots[disk.new_slot(target)]
-    for first, end in marked_runs(moving):
-        disk.files.write(slot + (first << 12), content[first << 12 : end << 12])
+    layer = disk.new_slot(target)
+    slot = target.slots[layer]
+    changes = list(writing.copy_blocks(disk, name.oid, source, moving, slot))
+    if disk.durable:
+        disk.files.flush((slot >> 32,))
+    disk.add_changes(changes, flushed=True)
     return slot
 
 

@@ -1,4 +1,7 @@
-"""Reads the shards in the packs of a stopped node's disk, also with a damaged index."""
+"""Reads the shards in the packs of a stopped node's disk, also with a damaged index.
+
+It applies the write log in memory, with the same code as the node's start.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,24 @@ import shutil
 import sqlite3
 import tempfile
 import weakref
+from array import array
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 
 from sheepdog.api import ShardContent, ShardKey, ShardVersion, StoppedDisk, Trust
-from sheepdog_store_packs import salvage, sums
-from sheepdog_store_packs.files import OFFSET_MASK
+from sheepdog_store_packs import importing, replay, salvage
+from sheepdog_store_packs.changes import Batch
+from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, is_foreign, position_of, side_path
+from sheepdog_store_packs.constants import OFFSET_MASK, block_count
 from sheepdog_store_packs.index import FILE, LOG
 from sheepdog_store_packs.inspection import ERRORS, Inspection, connect
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs, serial_of_spare
 from sheepdog_store_packs.records import Pack, State
+from sheepdog_store_packs.restoring import examine_log
 from sheepdog_store_packs.stamps import pack_numbers, pack_path, read_stamp
+
+Version = tuple[Name, Row, bool]  # with whether the row may be outdated
 
 
 class PackedDisk(StoppedDisk):
@@ -27,6 +36,10 @@ class PackedDisk(StoppedDisk):
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._outdated: set[int] = set()  # packs
+        self._rows_logged = Batch()
+        self._blocks_logged = replay.BlockReplay()
+        self._has_checksums = False
+        self._lacks_writes = os.path.lexists(f"{directory}/{salvage.OUTDATED}")
         self.problems: list[str] = []
 
     def versions(self) -> Iterator[tuple[ShardKey, ShardVersion]]:
@@ -61,8 +74,9 @@ class PackedDisk(StoppedDisk):
                     if found is not None and (not why or not rows):
                         fault = fault or why or (found.fault() if found.checked else "")
                         rows = self._rows(found, doubtful=bool(why) or not current)
-                        if current and not why:
-                            self._check_packs(found.packs(self._directory), found.state())
+                        if current and not why and (state := found.state()) is not None:
+                            rows = self._with_log(rows, found.format, state)
+                            self._check_packs(found.packs(self._directory), state)
                     fault = fault or why
                     if not why:
                         break
@@ -74,10 +88,36 @@ class PackedDisk(StoppedDisk):
             read, checksums = partial(self._read, row, doubtful), partial(self._record, row.serial)
             yield one.key, ShardVersion(row.size, read, stale, not current, staged, checksums)
 
+    def _with_log(self, rows: list[Version], index_format: int, state: State) -> list[Version]:
+        left, self._has_checksums = examine_log(self._directory, index_format, state.commits)
+        if left.damage:
+            self.problems.append(left.damage)
+            self._lacks_writes = True
+        else:
+            self._rows_logged = replay.rows_of(left.records)
+        self._blocks_logged = replay.blocks_of(left.records, self._rows_logged, self._stored)
+        logged = self._rows_logged.shards
+        return [one for one in rows if one[0] not in logged] + [
+            (name, row, False) for name, row in logged.items() if row
+        ]
+
+    def _stored(self, address: int, length: int) -> tuple[memoryview, array[int]]:
+        content = ShardContent.zeros(length, Trust.UNCHECKED)
+        content.read_file(pack_path(self._directory, address >> 32), address & OFFSET_MASK, 0, block_count(length))
+        return memoryview(content.data), self._side_sums(address, block_count(length))
+
+    def _side_sums(self, address: int, count: int) -> array[int]:
+        raw, path = b"", side_path(self._directory, address >> 32)
+        with suppress(OSError):
+            if self._has_checksums and not is_foreign(path, address >> 32):
+                with open(path, "rb", buffering=0) as file:
+                    raw = os.pread(file.fileno(), 4 * count, position_of(address))
+        return array("I", raw[: len(raw) & -4].ljust(4 * count, b"\0"))
+
     @cached_property
     def _sums(self) -> sqlite3.Connection | None:
-        """The database of checksums. It is large, so SQLite gets a copy only if there is a log to apply."""
-        path = os.path.join(self._directory, sums.FILE)
+        """The checksums of release 1.3. It is large, so SQLite gets a copy only if there is a log to apply."""
+        path = os.path.join(self._directory, importing.FILE)
         if not os.path.isfile(path):
             return None  # SQLite would create it
         with suppress(OSError, *ERRORS):
@@ -85,26 +125,24 @@ class PackedDisk(StoppedDisk):
                 temporary = tempfile.mkdtemp(prefix="sheepdog-sums-")
                 weakref.finalize(self, shutil.rmtree, temporary, ignore_errors=True)
                 for suffix in ("", LOG):
-                    _copy_readable(path + suffix, os.path.join(temporary, sums.FILE + suffix))
-                path = os.path.join(temporary, sums.FILE)
+                    _copy_readable(path + suffix, os.path.join(temporary, importing.FILE + suffix))
+                path = os.path.join(temporary, importing.FILE)
             connection = connect(path, with_log=logged)
             weakref.finalize(self, connection.close)
-            sums.current_drops(connection, self._directory)
-            return connection
+            if self._has_checksums or importing.is_current(connection, self._directory):  # the import has checked it
+                return connection
         return None
 
     def _record(self, serial: int) -> bytes | None:
-        with suppress(*ERRORS):
-            return None if self._sums is None else sums.record_of(self._sums, serial)
-        return None
+        return None if self._sums is None else importing.record_of(self._sums, serial)
 
     @staticmethod
-    def _rows(found: Inspection, *, doubtful: bool) -> list[tuple[Name, Row, bool]]:
+    def _rows(found: Inspection, *, doubtful: bool) -> list[Version]:
         rows = list(found.shards())
         untrusted = found.untrusted()
         return [(name, row, doubtful or untrusted is None or row.family in untrusted.outdated) for name, row in rows]
 
-    def _check_packs(self, packs: dict[int, Pack], state: State | None) -> None:
+    def _check_packs(self, packs: dict[int, Pack], state: State) -> None:
         for number, pack in sorted(packs.items()):
             path = pack_path(self._directory, number)
             stamp = read_stamp(self._directory, number, pack.stamp_at)
@@ -116,19 +154,38 @@ class PackedDisk(StoppedDisk):
             elif os.path.getsize(path) < pack.length:
                 self.problems.append(f"{path} is too short")
         for number in pack_numbers(self._directory):
-            if number not in packs and state is not None and number << 32 < state.end:  # a crash leaves later ones
+            if number not in packs and number << 32 < state.end:  # a crash leaves later ones
                 self.problems.append(f"the index does not account for {pack_path(self._directory, number)}")
 
     def _read(self, row: Row, doubtful: bool, offset: int, length: int) -> ShardContent:
-        layout, content = Layout.of(row), ShardContent.zeros(length, Trust.DOUBTFUL if doubtful else Trust.UNCHECKED)
+        layout, content = Layout.of(row), ShardContent.zeros(length, Trust.UNCHECKED)
         layers = layout.layers[offset >> 12 :][: len(content.trust)]
         for first, end, layer in layer_runs(layers) if layers else ():
             if layer != HOLE:
-                slot = layout.slots[layer]
-                if slot >> 32 in self._outdated:
-                    content.limit(Trust.DOUBTFUL, first, end)
-                content.read_file(pack_path(self._directory, slot >> 32), (slot & OFFSET_MASK) + offset, first, end)
+                self._read_run(content, layout.slots[layer], offset >> 12, first, end)
+            elif self._has_checksums:
+                content.trust[first:end] = bytes([Trust.VERIFIED]) * (end - first)
+        if doubtful or self._lacks_writes:
+            content.limit(Trust.DOUBTFUL)
         return content
+
+    def _read_run(self, content: ShardContent, slot: int, start: int, first: int, end: int) -> None:
+        """Fills and verifies a run of the content, which begins with block ``start`` of the slot."""
+        pack, logged = slot >> 32, self._blocks_logged.slots.get(slot, replay.SlotReplay())
+        if pack in self._outdated:
+            content.limit(Trust.DOUBTFUL, first, end)
+        content.read_file(pack_path(self._directory, pack), (slot & OFFSET_MASK) + (start << 12), first, end)
+        for at in range(first, end):
+            if (data := logged.data.get(start + at)) is not None:
+                memoryview(content.data)[at << 12 :][: len(data)] = data
+                content.trust[at] = Trust.UNCHECKED
+        found = checksums_of(memoryview(content.data)[first << 12 : end << 12])
+        for at, one, saved in zip(
+            range(first, end), found, self._side_sums(slot + (start + first << 12), end - first), strict=True
+        ):
+            known = logged.sums.get(start + at, saved)
+            if known not in (0, UNKNOWN) and content.trust[at]:
+                content.trust[at] = Trust.VERIFIED if (one or 1) == known else Trust.UNREADABLE
 
 
 def _copy_readable(source: str, target: str) -> None:

@@ -1,7 +1,7 @@
 """Frees the blocks that no shard refers to any more.
 
 There are no reference counts, which a crash could leave wrong. A *pass* reads all layouts of one family and derives
-from them which blocks are in use. It counts the committed layouts, those of a running commit and those in memory, so
+from them which blocks are in use. It counts the committed layouts, those in the log and those in memory, so
 that it frees nothing that a crash could bring back into use. The same pass finds the slots that have become private
 again, and counts each shard's shared blocks.
 
@@ -75,8 +75,8 @@ class Reclaimer:
         """
         disk = self._disk
         extinct = {family for family, lock in locks.items() if not disk.lock_of(lock).locked()}
-        extinct -= {layout.family for layout in disk.pending().values() if layout is not None}
-        extinct -= {row.family for _, row in disk.being_committed()}
+        extinct -= {layout.family for layout in disk.pending_shards().values() if layout is not None}
+        extinct -= {row.family for _, row in disk.earlier_rows()}
         extinct -= disk.families_with_new_slots()
         extinct -= disk.index.families_with_members(extinct)
         disk.alarm.check()  # a repair replaces the index before it knows the frozen families
@@ -103,10 +103,10 @@ class Reclaimer:
             disk.reclaims += 1
             for end, begin in ranges.items():
                 for at in range(begin, end, PUNCH_BYTES_MAX):
-                    disk.files.punch(at, min(end - at, PUNCH_BYTES_MAX))
+                    disk.files.free(at, min(end - at, PUNCH_BYTES_MAX))
             with disk.lock:
-                for at in slots:
-                    disk.note_slot(at, None)
+                for at, slot in slots.items():
+                    disk.drop_slot(at, slot.size)
                 for family in families:
                     disk.set_due(family, None)
         finally:
@@ -181,8 +181,8 @@ class Reclaimer:
         disk = self._disk
         with disk.lock_of(lock):
             disk.alarm.check()
-            pending = disk.pending()
-            writing = [(name, Layout.of(row)) for name, row in disk.being_committed() if row.family == family]
+            pending = disk.pending_shards()
+            writing = [(name, Layout.of(row)) for name, row in disk.earlier_rows() if row.family == family]
             committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
             if any(lock_number(name.oid) != lock for name in committed):
                 raise disk.index.damaged("a family is due under the wrong lock")
@@ -235,8 +235,8 @@ class Reclaimer:
         """Frees the unused blocks of a slot that is not private to any shard."""
         disk = self._disk
         if use is None:
-            disk.files.punch(at, slot.size)
-            disk.note_slot(at, None)
+            disk.files.free(at, slot.size)
+            disk.drop_slot(at, slot.size)
             return
         held = use.once.bit_count()
         if held != slot.held:
@@ -247,6 +247,7 @@ class Reclaimer:
                 stored[begin >> 12 : block_count(end)] = b"\1" * (block_count(end) - (begin >> 12))
             for first, end in marked_runs(unused):
                 if slot.reserved or any(stored[first:end]):  # a file system shows reserved space as a hole
+                    disk.log_punch(at, first, end)
                     disk.punch(at, first, end)
         # A slot that is about to become private will gain blocks, and its count would mislead a later pass.
         held = -1 if len(use.names) == 1 else held

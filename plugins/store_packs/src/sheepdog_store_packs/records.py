@@ -18,6 +18,7 @@ from sheepdog_store_packs.constants import INSIDE, block_count
 from sheepdog_store_packs.layout import LAYERS_MAX, LIVE, Name, Row
 
 FORMAT = 2
+FORMAT_IN_USE = 3  # the same, while the write log may have records
 FORMAT_WITHOUT_CHECKSUMS = 1
 SHARD_BYTES_MAX = 1 << 32
 NAME = "low, shard, high, epoch"

@@ -9,11 +9,10 @@ compares their checksums first, and reads only the blocks that are probably equa
 from __future__ import annotations
 
 import heapq
-from array import array
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 
-from sheepdog.api import INDEX_MASK, BlockChecksums, is_data, vid_of
+from sheepdog.api import INDEX_MASK, is_data, vid_of
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import LIVE, Layout, Name
 
@@ -28,10 +27,6 @@ Candidates: TypeAlias = dict[Name, tuple[int, int]]  # the number of shared bloc
 class Relative(NamedTuple):
     name: Name
     layout: Layout
-    sums: array[int] | None = None
-    """The block checksums. Without them, all its blocks are compared."""
-    checksums: BlockChecksums | None = None
-    """The object that has computed ``sums``."""
 
 
 def candidates(disk: PackDisk, oids: Iterable[int], shard: int, distances: Mapping[int, int]) -> dict[int, Candidates]:
@@ -41,7 +36,7 @@ def candidates(disk: PackDisk, oids: Iterable[int], shard: int, distances: Mappi
     :param distances: of the related volumes, in steps from parent to child.
     """
     found: dict[int, Candidates] = {oid & INDEX_MASK: {} for oid in oids}
-    pending = disk.pending()
+    pending = disk.pending_shards()
     versions = disk.index.like(found, shard, min(distances), max(distances))
     for name, layout in pending.items():
         if name.oid & INDEX_MASK in found and name.shard == shard and layout is not None:
@@ -53,16 +48,12 @@ def candidates(disk: PackDisk, oids: Iterable[int], shard: int, distances: Mappi
 
 
 def relatives_of(
-    disk: PackDisk,
-    name: Name,
-    distances: Mapping[int, int],
-    checksums: BlockChecksums | None = None,
-    found: Candidates | None = None,
+    disk: PackDisk, name: Name, distances: Mapping[int, int], found: Candidates | None = None, *, further: bool = True
 ) -> list[Relative]:
     """The versions on this disk that most probably have blocks in common with ``name``, the closest first.
 
-    :param checksums: without them, only the closest are chosen.
     :param found: its ``candidates``, if the caller has them. They may be outdated.
+    :param further: also chooses among those that are not the closest.
     """
     if found is None:
         found = candidates(disk, [name.oid], name.shard, distances)[name.oid & INDEX_MASK]
@@ -73,19 +64,11 @@ def relatives_of(
         *[one for one in related if vid_of(one.oid) > vid][:CLOSEST_MAX],
         *[one for one in related if vid_of(one.oid) == vid][:1],
     }
-    further = [one for one in related if one not in closest] if checksums is not None else []
+    others = [one for one in related if one not in closest] if further else []
     chosen = [
         *(one for one in related if one in closest),
-        *heapq.nlargest(FURTHER_MAX, further, key=lambda one: (found[one][0], -found[one][1])),
-        *heapq.nlargest(FURTHER_MAX, further, key=lambda one: found[one][1]),
+        *heapq.nlargest(FURTHER_MAX, others, key=lambda one: (found[one][0], -found[one][1])),
+        *heapq.nlargest(FURTHER_MAX, others, key=lambda one: found[one][1]),
     ]
-    relatives = []
-    for one in dict.fromkeys(chosen):
-        layout = disk.find(one)
-        if layout is not None and not layout.reserved:
-            sums = (
-                None if checksums is None else checksums.of_version(one.key, None if one.epoch == LIVE else one.epoch)
-            )
-            usable = sums if sums and len(sums) == len(layout.layers) else None
-            relatives.append(Relative(one, layout, usable, checksums))
-    return relatives
+    layouts = ((one, disk.find(one)) for one in dict.fromkeys(chosen))
+    return [Relative(one, layout) for one, layout in layouts if layout is not None and not layout.reserved]

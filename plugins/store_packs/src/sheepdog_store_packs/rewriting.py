@@ -18,11 +18,13 @@ COST_MAX = 4  # bytes that are written for each one that may be freed
 def rewrite_punched(disk: PackDisk, slots: Mapping[int, Slot]) -> int:
     """Returns the number of blocks that it has written. The caller holds the lock of the slots' family."""
     files, written = disk.files, 0
+    if slots:
+        disk.sync()  # otherwise this could write old data over a block that another thread has just applied
     for at, slot in slots.items():
         punched = disk.punched.get(at, 0)
         ranges = files.stored(at, slot.size) if punched else []
         stored = sum(end - begin for begin, end in ranges)
-        if stored > COST_MAX * punched or not files.has_room(stored):
+        if stored > COST_MAX * punched or at in disk.blocks.unapplied or not files.has_room(stored):
             continue
         for begin, end in ranges:
             for offset in range(begin, end, PART_BYTES):

@@ -12,19 +12,21 @@ import logging
 import mmap
 import os
 import re
+import shutil
 import sqlite3
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, is_inaccessible, remove_path, sync_directory
-from sheepdog_store_packs import inspection, records
+from sheepdog.api import ConfigError, Reserve, is_inaccessible, remove_path, sync_directory
+from sheepdog_store_packs import inspection, log_format, records
+from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import full_as_oserror, open_database
 from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY
 from sheepdog_store_packs.inspection import ERRORS, Inspection
 from sheepdog_store_packs.layout import Layout, lock_number
-from sheepdog_store_packs.records import FORMAT, Pack, Slot, State
+from sheepdog_store_packs.records import FORMAT_IN_USE, Pack, Slot, State
 from sheepdog_store_packs.stamps import pack_numbers, read_stamp
 
 logger = logging.getLogger(__name__)
@@ -32,6 +34,7 @@ logger = logging.getLogger(__name__)
 VERIFIED_AT_START_BYTES = 32 << 20  # a larger index is verified in the background
 SPARE_DESCRIPTORS, SPARE_BYTES = 8, 64 << 20  # more than SQLite needs to read an intact index
 KEPT = re.compile(r"damaged-\d+\.(txt|db|db-wal|log[01])", re.ASCII)
+OUTDATED = "outdated"  # an empty file, from the loss of a log until the node has marked its shards stale
 _UNFINISHED, _FINISHED = "index.tmp", "index.new"
 
 
@@ -128,10 +131,10 @@ def why_unusable(directory: str, found: Inspection | None) -> str:
 
     :raises ConfigError: it has a newer format.
     """
-    if found is not None and found.format > FORMAT:
+    if found is not None and found.format > FORMAT_IN_USE:
         raise ConfigError(
-            f"{directory}/{FILE} has format {found.format}, but this sheep knows only {FORMAT}; upgrade it. If no "
-            "later release has used this disk, move that file away, and the other hosts rebuild the disk"
+            f"{directory}/{FILE} has format {found.format}, but this sheep knows only {FORMAT_IN_USE}; upgrade it. "
+            "If no later release has used this disk, move that file away, and the other hosts rebuild the disk"
         )
     state = None if found is None else found.state()
     if found is None or state is None:
@@ -199,7 +202,10 @@ def rewrite(directory: str, source: Inspection | None, reason: str) -> bool:
     if lost or (lost is None and (reason or source is not None)):
         reason = reason or f"{directory}/{FILE} is damaged: a row contradicts itself"
         logger.error("%s; %s", reason, "some of its rows are lost" if lost else "the node starts a new one")
-        _keep_database(directory, write_note(directory, reason))
+        _keep_database(directory, kept := write_note(directory, reason))
+        if lost is None:  # the log continues the index that is given up
+            with suppress(FileNotFoundError):
+                os.rename(os.path.join(directory, log_format.FILE), f"{kept}.log0")
     elif reason:
         logger.warning("%s; the node has repaired it without a loss", reason)
     os.rename(os.path.join(directory, _UNFINISHED), os.path.join(directory, _FINISHED))
@@ -217,6 +223,8 @@ def _write(directory: str, source: Inspection | None) -> bool | None:
             target.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {records.SCHEMA}")
             state, lost = (_first_state(directory), False) if source is None else _copy(directory, source, target)
             target.execute("UPDATE state SET end = ?, commits = ?, checksum = ?", records.numbers_record(*state))
+            if source is not None and source.format == FORMAT_IN_USE:
+                target.execute(f"PRAGMA user_version = {FORMAT_IN_USE}")
             target.execute("COMMIT")
             target.execute("PRAGMA journal_mode = WAL").fetchall()
     except (OSError, sqlite3.Error) as error:
@@ -279,6 +287,19 @@ def write_note(directory: str, reason: str) -> str:
         os.fsync(file.fileno())
     sync_directory(directory)
     return kept
+
+
+def keep_log(directory: str, reason: str, paths: Sequence[str]) -> None:
+    """Durably records that any shard may lack the writes of a damaged log, and moves its files next to that note."""
+
+    def write() -> str:
+        os.close(os.open(os.path.join(directory, OUTDATED), os.O_WRONLY | os.O_CREAT, FILE_MODE))
+        return write_note(directory, reason)
+
+    kept = Reserve(directory).use(write)
+    for number, path in enumerate(paths):
+        with suppress(OSError):
+            shutil.move(path, f"{kept}.log{number}")
 
 
 def _keep_database(directory: str, kept: str) -> None:

@@ -11,15 +11,15 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from sheepdog_store_packs import files, index, records, stamps, sums
-from sheepdog_store_packs.constants import PACKS
+from sheepdog_store_packs import checksums, index, log_format, records, replay, stamps
+from sheepdog_store_packs.constants import OFFSET_MASK, PACKS
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
 
 _LOG_HEADER_BYTES = 32
 
 
 class PackedShard(NamedTuple):
-    """One version of a shard, as it was last committed."""
+    """One version of a shard, as it was last logged."""
 
     directory: Path
     name: Name
@@ -34,7 +34,7 @@ class PackedShard(NamedTuple):
         layer = self.layout.layers[offset >> 12]
         assert layer != HOLE, f"byte {offset} of {self.name} is in a hole"
         slot = self.layout.slots[layer]
-        return self.directory / f"{slot >> 32:08x}{stamps.SUFFIX}", (slot & files.OFFSET_MASK) + offset
+        return self.directory / f"{slot >> 32:08x}{stamps.SUFFIX}", (slot & OFFSET_MASK) + offset
 
     def read_bytes(self, length: int | None = None) -> bytes:
         """The content, or its beginning."""
@@ -56,13 +56,19 @@ class PackedShard(NamedTuple):
             data, offset = data[length:], offset + length
 
     def forget_checksums(self) -> None:
-        """Deletes their record on the disk of a stopped sheep."""
-        if (path := self.directory / sums.FILE).exists():
-            with closing(sqlite3.connect(path)) as connection, connection:
-                connection.execute("DELETE FROM sums WHERE serial = ?", (self.layout.serial,))
+        """Erases them in the side files of a sheep that was stopped cleanly, for every shard that shares the blocks."""
+        for first, end, layer in layer_runs(self.layout.layers):
+            address = self.layout.slots[layer] + (first << 12)
+            if layer != HOLE:
+                with open(checksums.side_path(str(self.directory), address >> 32), "r+b") as file:
+                    os.pwrite(file.fileno(), bytes(4 * (end - first)), checksums.position_of(address))
+        with open(self.directory / log_format.FILE, "r+b") as file:
+            header = log_format.Header.unpack(file.read(log_format.HEADER_BYTES))
+            assert header is not None, "a clean stop leaves a log"
+            os.pwrite(file.fileno(), header._replace(unknown=True).pack(), 0)
 
     def remove(self) -> None:
-        """Deletes the row from the index of a stopped sheep. The index stays valid, so the sheep notices nothing."""
+        """Deletes the row from the index of a cleanly stopped sheep. It stays valid, so the sheep notices nothing."""
         with closing(sqlite3.connect(self.directory / index.FILE)) as connection, connection:
             connection.execute(f"DELETE FROM shards WHERE ({records.NAME}) = (?, ?, ?, ?)", records.columns(self.name))
 
@@ -92,15 +98,18 @@ def _copy_of(database: Path) -> Iterator[Path]:
 
 
 def packed_shards(disk: Path) -> list[PackedShard]:
-    """All versions in the index of a disk. A running sheep may have more in its log; see ``SheepCluster.packed``."""
+    """All versions in the index and the log of a disk. Its sheep may be running."""
     directory = disk / PACKS
-    try:
-        with _copy_of(directory / index.FILE) as copy, closing(sqlite3.connect(copy)) as connection:
-            connection.execute("PRAGMA synchronous = OFF")
-            rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
-    except (OSError, sqlite3.DatabaseError):
-        return []  # there is no index, or it is just being created or wiped
-    return [
-        PackedShard(directory, Name(high << 32 | low, shard, epoch), Layout.of(Row(*row)))
-        for low, shard, high, epoch, *row in rows
-    ]
+    while True:
+        log = log_format.read_log(str(directory))  # first, because its rows go on to the index
+        try:
+            with _copy_of(directory / index.FILE) as copy, closing(sqlite3.connect(copy)) as connection:
+                connection.execute("PRAGMA synchronous = OFF")
+                rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
+        except (OSError, sqlite3.DatabaseError):
+            return []  # there is no index, or it is just being created or wiped
+        if not log.damage or log.damage == log_format.read_log(str(directory)).damage:
+            break  # otherwise the sheep has just written to the log
+    found: dict[Name, Row | None] = {records.name_of(*row[:4]): Row(*row[4:]) for row in rows}
+    found |= replay.rows_of(log.records).shards
+    return [PackedShard(directory, name, Layout.of(row)) for name, row in found.items() if row is not None]

@@ -284,7 +284,7 @@ def _read_some(store: LocalStore, query: ReplicasQuery, changing: Set[ShardKey])
     """Reads the replicas in order, until the answer has the requested size."""
     keys, found, room = query.keys, list[object](), min(query.bytes, PIECE_BYTES)
     likely = keys[: room // BLOCK_BYTES + 1]
-    resting = store.checksums.read_many(likely, SIZE_BYTES_MIN) if store.checksums else iter(())
+    resting = store.read_batch(likely, SIZE_BYTES_MIN)
     for key, theirs in zip(keys, query.digests, strict=False):
         if (shard := next(resting, None)) is None or key in changing:
             one = ALONE if key in changing else _read(store, key, None)

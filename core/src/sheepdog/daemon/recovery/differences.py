@@ -12,12 +12,12 @@ from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
-from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
+from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ProtocolError
 from sheepdog.toolkit.filestore.io import nonzero_runs
-from sheepdog.toolkit.held import held, size_of
+from sheepdog.toolkit.held import Readable, held, size_of
 
 SIZE_BYTES_MIN = 64 << 10  # a smaller replica is cheaper to send than to compare
 SIZE_BYTES_MAX = 16 << 20  # the comparison holds a whole replica in memory
@@ -47,7 +47,7 @@ def list_bytes_max(size_bytes: int) -> int:
 def content_of(store: LocalStore, key: ShardKey, epoch: int | None = None) -> bytearray:
     """All bytes of the live shard or of a stale version, as they are stored, even if corrupt. Reads the disk."""
     content = bytearray(size_of(store, key, epoch))
-    for offset, data in held(store.engine, key, epoch=epoch):
+    for offset, data in held(store.unverified, key, epoch=epoch):
         content[offset : offset + len(data)] = data
     return content
 
@@ -58,7 +58,7 @@ def _hashes(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int, byt
             yield (offset + at) >> 12, hashlib.sha1(data[at : at + BLOCK_BYTES], usedforsecurity=False).digest()
 
 
-def list_blocks(store: ObjectStore, key: ShardKey, epoch: int | None) -> bytes:
+def list_blocks(store: Readable, key: ShardKey, epoch: int | None) -> bytes:
     """The size of the shard, and the number and hash of each block that is not zero. Reads the disk."""
     blocks = (_BLOCK.pack(*block) for block in _hashes(held(store, key, epoch=epoch)))
     return b"".join((_SIZE.pack(size_of(store, key, epoch)), *blocks))

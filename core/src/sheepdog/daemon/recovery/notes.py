@@ -5,8 +5,8 @@
 ``recovery.active`` lists the objects whose replicas may differ because writes were in flight, so that exactly those are
 compared after all their nodes have crashed at once. Marking an object is a write to the page cache, which survives a
 killed process. Only a node with durable writes flushes the marks, and it does so before the data
-(``Shards.before_flush``). In a thin cluster, the end of the small-write log stands in for the newest marks
-(``storage.small_writes``).
+(``Shards.before_flush``). In a thin cluster, the end of the write log stands in for the newest marks
+(``ChecksummedStore.cover_marks``).
 
 The marks lie in two halves. While one takes new marks, the other keeps those of the previous period. When a period
 ends, the older half is rewritten with the objects that still have writes in flight, and takes the new marks from then

@@ -26,13 +26,13 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.compat.object_store.deleted_inodes import sums_of_deleted
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.deleted_inodes import sums_of_deleted
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of

@@ -167,7 +167,7 @@ class VersionReader:
 
     def read_hashes(self, key: ShardKey, epoch: int, *, verified: bool) -> tuple[bytes | None, int]:
         """As ``read``, but gives the list of ``differences.list_blocks``."""
-        store = self._store() if verified else self._store().engine
+        store = self._store() if verified else self._store().unverified
         return self._of_version(key, epoch, lambda version: differences.list_blocks(store, key, version))
 
     def read_fingerprints(self, key: ShardKey, epoch: int, printer: Fingerprinter) -> tuple[bytes | None, int]:

@@ -8,7 +8,7 @@ maps to find that out, because an object whose replicas are all lost is in no no
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -26,7 +26,7 @@ from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.block_maps import BlockMap, read_block_map
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.store_health import COPY_ON_WRITE
@@ -41,10 +41,7 @@ NAMED_MAX = 5  # reasons and volumes in a health report
 
 @dataclass(eq=False, repr=False)
 class DamageWatch:
-    """Watches the store of one node for damage. ``run`` is its background task.
-
-    :param _corrupt: the corrupt shards that were found at startup. They are reported when the node serves.
-    """
+    """Watches the store of one node for damage. ``run`` is its background task."""
 
     _state: SheepState
     _shards: Shards | None
@@ -53,12 +50,12 @@ class DamageWatch:
     _objects: Objects
     _executor: Executor
     _clock: Clock
-    _corrupt: Sequence[ShardCorrupt] = ()
 
     def __post_init__(self) -> None:
         self._wake = anyio.Event()
         self._changing = anyio.Lock()
         self._to_recover = False
+        self._has_served = False
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
         self._pause_s = POLL_S
@@ -71,8 +68,8 @@ class DamageWatch:
 
     @property
     def is_unassessed(self) -> bool:
-        """Whether damage was found, and its shards are neither hidden nor reported as corrupt yet."""
-        return bool(self._corrupt) or (self._integrity is not None and self._integrity.alarmed)
+        """Whether damage was found, and its shards are not hidden yet."""
+        return self._integrity is not None and self._integrity.alarmed
 
     def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
         """The facts from which ``model.store_health`` makes its report."""
@@ -136,9 +133,9 @@ class DamageWatch:
             if self._to_recover:
                 self._to_recover = False
                 self._recovery.lost_disk()
-            corrupt, self._corrupt = self._corrupt, ()
-            for error in corrupt:
-                self._shards.corrupt(error)
+            if integrity is not None and not self._has_served:  # an outdated node has marked its shards stale by now
+                await self._executor.run(integrity.clear_outdated)
+                self._has_served = True
 
     # ---- releasing the damaged files
 
@@ -155,7 +152,7 @@ class DamageWatch:
         full = bool(recovery.missing.no_room)  # the kept packs may take the space that the rebuild needs
         if not findings:
             self._lacking = []
-        elif (recovery.status().in_recovery and not full) or self._corrupt or not self._is_due(repairing()):
+        elif (recovery.status().in_recovery and not full) or not self._is_due(repairing()):
             return
         else:
             self._lacking = await self._volumes_lacking()

@@ -8,7 +8,8 @@ compares the checksums of the replicas, which finds one that has missed a write.
 A pass keeps to a rate, waits for a limited time while requests are in flight, and pauses during recovery. It saves its
 position (``notes``), so that a restarted node resumes there.
 
-After ``kill -9`` or a power loss, the shards that had just changed have no checksums. If that happens to all replica
+After a crash, shards may lack checksums: in packs those with a torn write, and in object files all that had just
+changed. If that happens to all replica
 nodes, no replica is verified, and one that gets corrupted counts as much as any other. So a node compares these shards
 soon after its start, and does not leave them to the next pass (``_catch_up``).
 """
@@ -21,7 +22,7 @@ from array import array
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import islice
 from struct import Struct
 from typing import Any, TypeVar
 
@@ -42,7 +43,7 @@ from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreBusy, StoreDamaged, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.plural import plural
 from sheepdog.wire.header import Request, Response
@@ -52,7 +53,6 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-UPKEEP_S = 30.0  # a shard that is idle for one to two of these periods has its checksums saved
 FIRST_S = 600.0  # the earliest pass after a start; short, so that old stores get checksums soon
 CATCH_UP_S = 60.0  # from the start until shards without checksums are compared; at most a tenth of the interval
 PART_BYTES = 1 << 20
@@ -61,7 +61,6 @@ BUSY_MAX = 20  # the most pauses for one part, which leaves 5 MB/s in the worst 
 RETRY_S = 1.0  # until a deferred repair is retried; doubled each time
 RETRY_MAX_S = 60.0
 SAVE_S = 60.0
-LOOKED_UP_AT_ONCE = 64  # first reads and writes of other shards wait meanwhile
 LIST_MAX = 1000  # the most unrepairable shards that are listed
 
 COMMAND = Struct("<II")  # of a SCRUB request: what to do, MB/s (0: as configured)
@@ -114,8 +113,6 @@ class Scrubber:
         self._stop_asked = False
         self._queue = {ShardKey(oid, index): reason for oid, index, reason in self._notes.state.corrupt}  # to repair
         self._queued = anyio.Event()
-        self._reclaiming = False
-        self._crowded = anyio.Event()
         self._unknown = 0  # shards without checksums that are still to be compared after the start
         self._told: set[tuple[ShardKey, int]] = set()  # stale versions that were reported as corrupt
         self._due = 0.0  # by clock.time()
@@ -220,7 +217,7 @@ class Scrubber:
     # ---- the tasks
 
     async def run(self) -> None:
-        """Runs the passes, the repairs and the store's upkeep until cancelled."""
+        """Runs the passes and the repairs until cancelled."""
         if self._shards is None:
             return
         now = self._clock.time()
@@ -234,7 +231,6 @@ class Scrubber:
         self._due += self._random.random() * 0.1 * (self._due - now)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._damage.run, lambda: bool(self._queue or self._notes.state.unrepairable))
-            tasks.start_soon(self._upkeep)
             tasks.start_soon(self._repair_all)
             if self._config.interval_s:
                 tasks.start_soon(self._catch_up)
@@ -253,38 +249,12 @@ class Scrubber:
         return max(1.0, self._due - now)
 
     def tick(self) -> None:
-        """Starts due retries, and the next step of a reclaim. A timer calls it, so the disks rest between steps."""
+        """Starts the retries that are due."""
         if self._shards is None:
             return
         if self._awaits_recovery and self._is_epoch_clean():
             self._awaits_recovery = False
             self._retry_unrepairable()
-        store = self._shards.store
-        if store.checksums is not None and store.checksums.crowded:
-            self._crowded.set()
-        if store.commits is not None and not self._reclaiming and store.commits.reclaim_wanted:
-            self._reclaiming = True
-            self._shards.submit(store.commits.reclaim, self._reclaimed)
-
-    def _reclaimed(self, *_: object) -> None:
-        self._reclaiming = False
-
-    async def _upkeep(self) -> None:
-        due = anyio.current_time() + UPKEEP_S
-        while True:
-            with anyio.CancelScope(deadline=due):
-                await self._crowded.wait()
-            assert self._shards is not None
-            store, early = self._shards.store, anyio.current_time() < due and self._crowded.is_set()
-            try:
-                await self._executor.run(store.checksums.relieve if early and store.checksums else store.upkeep)
-            except StoreDamaged:
-                self._shards.damaged()
-            except SheepdogError as error:
-                if isinstance(error, StoreDeviceError) and error.path is not None:
-                    self._shards.disk_failed(error)
-                logger.warning("checksums cannot be written: %s", error)
-            self._crowded, due = anyio.Event(), due if early else anyio.current_time() + UPKEEP_S
 
     # ---- shards without checksums
 
@@ -296,10 +266,9 @@ class Scrubber:
         await anyio.sleep(min(CATCH_UP_S, self._config.interval_s / 10) * (1 + 0.5 * self._random.random()))
 
         def look_up() -> _Keys:
-            found, keys = _Keys(), iter(store.keys())
-            while some := list(islice(keys, LOOKED_UP_AT_ONCE)):
-                for key in store.checksums.unknown(some) if store.checksums else filterfalse(store.known, some):
-                    found.add(key)
+            found = _Keys()
+            for key in store.unknown_keys():
+                found.add(key)
             return found
 
         await self._calm()

@@ -64,7 +64,7 @@ class LocalBackend:
         identity: Identity,
         disks_changed: Callable[[], None],
         named_classes: Sequence[tuple[str, str]] = (),
-        open_packs: Callable[[ObjectStore], ObjectStore] | None = None,
+        open_packs: Callable[[ObjectStore, bool], ObjectStore] | None = None,
     ) -> None:
         """
         :param make_store: opens a store plugin by name on this sheep's disks.
@@ -73,7 +73,8 @@ class LocalBackend:
         :param identity: remembers over a restart which disks are in use.
         :param disks_changed: called on the event loop when a disk came or went.
         :param named_classes: as ``SheepConfig.disk_classes``.
-        :param open_packs: opens the engine that takes over from a classic one. Without it, the engine always stays.
+        :param open_packs: opens the engine that takes over from a classic one, and is told whether that is in use.
+            Without it, the engine always stays.
         """
         self.storedir = storedir
         self.executor = executor
@@ -137,7 +138,7 @@ class LocalBackend:
             new = self._make_store(name)
             new.follow(self._state, self._state.disks_for)
             if open_packs is not None:
-                new.convert(open_packs(new.engine))
+                new.convert(open_packs(new.engine, False), empty=True)
             new.wipe()
             return new
 
@@ -165,7 +166,7 @@ class LocalBackend:
             if store.converted or not self._state.thin or self.store_name not in CLASSIC_STORES:
                 return
             try:
-                engine = await self.executor.run(partial(self._open_packs, store.engine))
+                engine = await self.executor.run(partial(self._open_packs, store.engine, True))
             except (PluginError, ConfigError) as error:
                 logger.error("the cluster is thin, and this sheep cannot open its packs: %s", error)
                 self._lifecycle.stop(1, "no store for a thin cluster, going down")

@@ -14,8 +14,6 @@ from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.ids import TYPE_BITS
 
-FLUSH_THREADS = 4  # for the files of one group commit
-
 Done: TypeAlias = Callable[[int, Any], None]  # Any: the bytes read, or the result of the work; also below
 Work: TypeAlias = Callable[[], Any]
 
@@ -72,8 +70,8 @@ class GroupCommits:
         creations, self._creations = self._creations, []
         created: list[tuple[Exception | None, Any]] = []
         keys, store = tuple(dict.fromkeys(written)), self._store()
-        # Several threads flush different files, so that these share one commit of the file system.
-        count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (store.files_to_flush(keys) + 1) // 2))
+        groups = store.flush_groups(keys)
+        count = len(groups)
         results: list[int] = []
 
         def finished(error: Exception | None, _: object) -> None:
@@ -104,11 +102,11 @@ class GroupCommits:
             store.sync(keys)
 
         def prepared(error: Exception | None, _: object) -> None:
-            for first in range(count):
+            for group in groups:
                 if error is not None:
                     finished(error, None)
                 else:
-                    self._executor.submit(partial(store.sync, keys[first::count]), finished)
+                    self._executor.submit(partial(store.sync, group), finished)
 
         if count == 1:
             self._executor.submit(flush, finished)

@@ -95,7 +95,6 @@ class Journal:
         self._pending: list[JournalEntry] = []
         self._writing: list[JournalEntry] = []  # taken from the pending ones, and perhaps in no file's keys yet
         self._applying: set[int] = set()  # entries whose change is not made yet
-        self._created: set[ShardKey] = set()  # shards whose last entry is a creation, since the last switch
         self._full: JournalFile | None = None  # waits to be emptied
         self._cleaner: threading.Thread | None = None  # set while the thread runs
         self._trouble: StoreError | None = None  # why the full file cannot be emptied for now
@@ -167,10 +166,6 @@ class Journal:
             self._pending.append(JournalEntry(kind, key[0], offset, data, create, key[1], True, size_bytes, number))
             if applying:
                 self._applying.add(number)
-            if create and kind is JournalKind.STORE:
-                self._created.add(key)
-            elif self._created:
-                self._created.discard(key)
             return number
 
     def forget(self, key: ShardKey) -> None:
@@ -283,10 +278,6 @@ class Journal:
         with self._lock:
             waiting = {(one.oid, one.index) for one in chain(self._writing, self._pending) if one.kind in _CHANGES}
             return [key for key in keys if key in waiting or key in self._files[0].keys or key in self._files[1].keys]
-
-    def patches(self, key: ShardKey) -> bool:
-        """Whether a replay might change the shard in part. Otherwise it leaves it alone, or ends with creating it."""
-        return key not in self._created and self.mentions(key)
 
     @property
     def pending(self) -> int:
@@ -432,7 +423,6 @@ class Journal:
                 return False
             self._full = self._files[self._active]
             self._active = 1 - self._active
-            self._created.clear()
             if self._cleaner is None or not self._cleaner.is_alive():
                 self._cleaner = threading.Thread(target=self._clean, name="sheepdog-journal", daemon=True)
                 self._cleaner.start()

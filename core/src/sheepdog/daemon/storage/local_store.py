@@ -1,29 +1,37 @@
-"""The store of one node: a write log, checksums, and the *engine* that a store plugin supplies.
+"""The store of one node: the *engine* that a store plugin supplies, below the log of the base directory.
 
-A change passes the log, the checksums and the engine, in this order. A read passes the last two. The log and the
-checksums have only the methods to which they add something, and this class says which part answers each call.
+The default engine is a ``ChecksummedStore``, and that log then has only the undo records of erasure-coded shards. Any
+other engine gets its checksums and the logging of its replicas from ``compat.object_store``. Each part has only the
+methods to which it adds something, and this class says which part answers each call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import suppress
+from itertools import filterfalse
 from operator import attrgetter
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
-from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import (
     BlockSharing,
+    ChecksummedStore,
     DiskPlacement,
     Lineage,
     NewShard,
     OrderedCommits,
     SelfChecking,
-    ShardBatches,
 )
-from sheepdog.daemon.storage.checksums import Checksums
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWrites
-from sheepdog.daemon.storage.write_log import JournaledWrites
+from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
+from sheepdog.daemon.storage.write_log import StripLog
+from sheepdog.errors import StoreError
+from sheepdog.toolkit.filestore.direct import DirectFiles
+from sheepdog.toolkit.filestore.open_files import Look, Ticket
+from sheepdog.toolkit.held import Readable
+from sheepdog.toolkit.net.file_ranges import FileRange
+
+FLUSH_THREADS = 4  # for the files of one group commit
 
 F = TypeVar("F", bound=Callable[..., Any])  # Any: each method keeps its own signature
 
@@ -33,44 +41,91 @@ def _by(part: str, method: F) -> F:
     return cast(F, property(attrgetter(f"{part}.{method.__name__}")))
 
 
-class LocalStore(ObjectStore):
-    """A running sheep has all three parts. A replay has no log yet, and a simulated node may have only an engine."""
+class AddedChecksums(Protocol):
+    """Core's checksums for an engine without its own. They also have those methods of ``ObjectStore`` that use data."""
 
-    def __init__(self, engine: ObjectStore, checksums: Checksums | None = None) -> None:
+    engine: ObjectStore
+
+    @property
+    def crowded(self) -> bool:
+        """Whether ``relieve`` is due before the next ``upkeep``."""
+
+    def relieve(self) -> None:
+        """Saves some checksums to make room in memory."""
+
+    def use(self, engine: ObjectStore) -> None:
+        """Uses this engine from now on. It must have all shards of the previous one."""
+
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
+        """The fast path of ``try_write``."""
+
+    def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
+        """As in ``DirectFiles``, also for a shard with a file of its own."""
+
+    def try_summary(self, key: ShardKey) -> int | None:
+        """As in ``ChecksummedStore``."""
+
+    def unread(self, key: ShardKey, offset: int, length: int) -> tuple[FileRange, int] | None:
+        """The file range that ``read_into`` would read, and the summary with which another node can verify it."""
+
+
+class _Unverified:
+    """Reads the shards of a store as they are, even if they are corrupt."""
+
+    def __init__(self, store: ChecksummedStore) -> None:
+        self._store = store
+        self.size, self.stale_size, self.extents = store.size, store.stale_size, store.extents
+
+    def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
+        return self._store.read_unverified(key, None, buffer, offset_bytes=offset_bytes)
+
+    def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
+        return self._store.read_unverified(key, epoch, buffer, offset_bytes=offset_bytes)
+
+
+class LocalStore(ObjectStore):
+    """A running sheep has a log. A replay has none yet, and a simulated node may have only an engine."""
+
+    def __init__(self, engine: ObjectStore, checksums: AddedChecksums | None = None) -> None:
         assert checksums is None or checksums.engine is engine, "the checksums belong to another engine"
         self.checksums = checksums
-        self.log: JournaledWrites | SmallWrites | None = None
-        self.small_writes: SmallWrites | None = None
+        self.log: StripLog | None = None
+        self.small_writes: UndoLog | None = None
         """The same as ``log``, unless the sheep has a journal for everything."""
         self.converted = False
         """The engine has taken over from the one that the cluster names."""
+        self.after_upkeep: Callable[[], None] = lambda: None
         self._cluster: tuple[Lineage, Callable[[int], tuple[str, ...]]] | None = None
         self._use(engine)
 
     def _use(self, engine: ObjectStore) -> None:
         """Connects the parts from the bottom up, so that no thread sees a part that is newer than one below it."""
         self.engine = engine
-        if self.checksums is not None:
+        self._own = own = engine if isinstance(engine, ChecksummedStore) else None
+        if own is not None:
+            self.checksums = None
+        elif self.checksums is not None:
             self.checksums.use(engine)
-        self.checked = self.checksums or engine
+        self.checked = cast(ObjectStore, self.checksums or engine)
         """The store below the log."""
+        self.unverified: Readable = engine if own is None else _Unverified(own)
         if self.log is not None:
             self.log.use(self.checked, engine)
-        self._logged = self.log or self.checked
         self.commits = engine if isinstance(engine, OrderedCommits) else None
         self.integrity = engine.integrity if isinstance(engine, SelfChecking) else None
+        self.with_log(self.log)
 
-    def with_journal(self, journal: Journal) -> LocalStore:
-        """Makes all changes durable through the journal from now on. Returns this store."""
-        assert self.log is None, "a store has one log"
-        self._logged = self.log = JournaledWrites(self.checked, self.engine, journal)
+    def with_log(self, log: StripLog | None) -> LocalStore:
+        """Passes all changes through this log from now on, which must use ``checked``. Returns this store."""
+        self.log, self._logged = log, log or self.checked
+        self.small_writes = log if isinstance(log, UndoLog) else None
+        self.direct = self._own if log is None or type(log) is UndoLog else None
+        """The engine, if changes of replicas need nothing but it."""
         return self
 
-    def with_small_writes(self, log: SmallWriteLog) -> LocalStore:
-        """Makes small changes durable through this log from now on. Returns this store."""
-        assert self.log is None, "a store has one log"
-        self._logged = self.log = self.small_writes = SmallWrites(self.checked, self.engine, log)
-        return self
+    def with_undo_log(self, log: SmallWriteLog) -> LocalStore:
+        """Logs the changes of erasure-coded shards from now on. Returns this store."""
+        return self.with_log(UndoLog(self.checked, self.engine, log))
 
     def follow(self, lineage: Lineage, disks_for: Callable[[int], tuple[str, ...]]) -> None:
         """Tells this engine, and a later one, as much about the cluster as it has interfaces for."""
@@ -83,23 +138,56 @@ class LocalStore(ObjectStore):
         if self._cluster is not None and isinstance(engine, DiskPlacement):
             engine.choose_disks(self._cluster[1])
 
-    def convert(self, engine: ObjectStore) -> None:
-        """Switches to an engine that has the present one as ``StoreOptions.former``. Running calls stay valid."""
+    def convert(self, engine: ObjectStore, *, empty: bool = False) -> None:
+        """Switches to an engine that has the present one as ``StoreOptions.former``. Running calls stay valid.
+
+        :param empty: the store and its log have nothing, and no call is running.
+        """
         assert not self.converted, "a store is converted once"
         self._introduce(engine)
         self._use(engine)
         self.converted = True
+        if empty and self._own is not None and self.small_writes is not None:
+            self.with_undo_log(self.small_writes.files)
+
+    def cover_marks(self, flush_marks: Callable[[], None]) -> bool:
+        """See ``ChecksummedStore``. Returns whether a log stands in for the marks."""
+        if self.small_writes is not None:
+            self.small_writes.flush_marks_with(flush_marks)
+        if self.direct is not None:
+            self.direct.cover_marks(flush_marks)
+        return self.direct is not None or (self.small_writes is not None and self.commits is not None)
+
+    def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
+        """After ``try_read_into`` gave ``None``: the open file and the offset that it may have missed in the cache."""
+        if self.checksums is not None:
+            return self.checksums.place_of(key, offset, length)
+        return self.engine.place_of(key, offset, length) if isinstance(self.engine, DirectFiles) else None
+
+    def try_summary(self, key: ShardKey) -> int | None:
+        """As ``summary``; ``None`` if that would wait."""
+        part = self._own or self.checksums
+        return None if part is None else part.try_summary(key)
+
+    def unknown_keys(self) -> Iterator[ShardKey]:
+        """The live shards that lack checksums."""
+        return filterfalse(self.known, self.keys()) if self._own is None else self._own.unknown_keys()
+
+    def read_batch(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
+        """As in ``ChecksummedStore``, for the first keys. The caller reads the others singly, and meets any error."""
+        with suppress(StoreError):
+            yield from () if self._own is None else self._own.read_batch(keys, bytes_max)
 
     def create_many(self, shards: Sequence[NewShard], vouched: Set[ShardKey], *, durable: bool) -> None:
-        """Creates shards that do not exist, with one commit if the engine can. Only those in ``vouched`` get checksums.
+        """Creates shards that do not exist, with one flush if the engine can. Only those in ``vouched`` get checksums.
 
         :param durable: also after an error, those that exist survive a power loss.
         """
-        engine, keys = self.engine, [one.key for one in shards]
-        if isinstance(engine, ShardBatches) and self.checksums is not None and self.small_writes is not None:
-            self.small_writes.void_all(keys, gone=True)
-            with self.small_writes.making(keys):
-                self.checksums.create_many(engine, shards, vouched)
+        keys = [one.key for one in shards]
+        if self.direct is not None:
+            if self.small_writes is not None:
+                self.small_writes.void_all(keys, gone=True)
+            self.direct.create_batch(shards, vouched)
             return
         flushes_once = durable and self.commits is not None
         try:
@@ -117,6 +205,10 @@ class LocalStore(ObjectStore):
             if flushes_once:
                 self.sync(keys)
 
+    def upkeep(self) -> None:
+        self.checked.upkeep()
+        self.after_upkeep()
+
     def prepare_retiring(self, keys: Sequence[ShardKey], epoch: int) -> None:
         """Batches the queries and flushes that ``retire`` would make for each shard. None may change meanwhile."""
         for version in (None, epoch):
@@ -127,11 +219,16 @@ class LocalStore(ObjectStore):
     def sync_stale(self) -> None:
         (self.log or self.engine).sync_stale()
 
-    def files_to_flush(self, keys: Sequence[ShardKey]) -> int:
-        """How many of these shards ``sync`` would flush one by one, instead of with one append to the log."""
-        if self.flushes_apart:
-            return len(keys)
-        return self.small_writes.count_unlogged(keys) if self.small_writes and self.engine.flushes_apart else 0
+    def flush_groups(self, keys: Sequence[ShardKey]) -> list[Sequence[ShardKey]]:
+        """Divides the shards into groups that threads may ``sync`` in parallel."""
+        if self.direct is not None:
+            return self.direct.by_disk(keys)
+        files = len(keys) if self.flushes_apart else 0
+        if not files and self.small_writes is not None and self.engine.flushes_apart:
+            files = self.small_writes.count_unlogged(keys)
+        # The threads flush different files, so that these share one commit of the file system.
+        count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (files + 1) // 2))
+        return [keys[first::count] for first in range(count)]
 
     @property
     def flushes_apart(self) -> bool:
@@ -175,7 +272,6 @@ class LocalStore(ObjectStore):
     exchange = _by("checked", ObjectStore.exchange)
     finish_exchanges = _by("checked", ObjectStore.finish_exchanges)
     purge_stale = _by("checked", ObjectStore.purge_stale)
-    upkeep = _by("checked", ObjectStore.upkeep)
 
     # The engine answers the rest.
     exists = _by("engine", ObjectStore.exists)

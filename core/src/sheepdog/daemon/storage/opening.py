@@ -1,7 +1,8 @@
 """Opens the local store of a process: its engine, its checksums, and a journal or a small-write log.
 
-Before the first store serves a read, the node replays what a crash has left: the small-write log, and then the journal,
-which may be from an earlier run with other options. Only then does a new journal or log begin.
+The engine replays its own logs when it is opened. Before the store serves a read, the node also replays those of the
+base directory: the small-write log, and then the journal, which may be from an earlier run with other options. Only
+then does a new journal or log begin.
 """
 
 from __future__ import annotations
@@ -14,21 +15,22 @@ from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ObjectStore, StoreOptions
-from sheepdog.contracts.store_interfaces import OrderedCommits
+from sheepdog.contracts.store_interfaces import ChecksummedStore, OrderedCommits
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksums import Checksums
+from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
+from sheepdog.daemon.compat.object_store.replica_log import SmallWrites
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.storage import crash_sums, journal_files
+from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.block_sums import IN_C
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
-from sheepdog.daemon.storage.manifest import note_journal_place
-from sheepdog.daemon.storage.recent_sums import RecentSums
+from sheepdog.daemon.storage.manifest import is_only_storage_node, note_journal_place
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
-from sheepdog.errors import ConfigError, ShardCorrupt
+from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
@@ -84,17 +86,17 @@ class LocalStores:
         )
         storedir.config_follows = files.config_follows
         storedir.config_written = files.config_written
-        self._recent = RecentSums(config.base, files.run, files.previous_run)
-        self.corrupt: list[ShardCorrupt] = []
-        """The shards that have lost acknowledged writes with a damaged log."""
-        last = storedir.read_epoch(storedir.latest_epoch()) if config.journal and config.journal.skip else None
-        self._alone = last is None or sum(bool(node.vnodes) for node in last.nodes) < 2
+        self._checksums: Checksums | None = None  # of the last engine that has none of its own
+        self._has_lost_log = False
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
             store.convert(self._open_packs(store.engine, replacing=replacing, converting=not thin))
-        checksums, engine = store.checksums, store.commits
-        assert checksums is not None, "every store of a process has checksums"
+        engine = store.commits
+        if store.direct is not None:
+            mark(sorted(store.direct.unmarked()))
+            if files.was_removed:
+                store.direct.forget_checksums()
         self._journal_ends = LogEnds(
             _journal_directory(config), JOURNAL, self._is_thin, config.base, in_use=config.journal is not None
         )
@@ -104,13 +106,14 @@ class LocalStores:
         if engine is not None:
             self._refuse_absent_journal(config)
             with engine.replaying():
-                engine.integrity.repairing(partial(self._restore_sums, config, checksums, engine))
+                engine.integrity.repairing(partial(self._give_up_damaged_logs, config, storedir, engine))
                 self._journal: Journal | None = engine.integrity.repairing(replay)
         else:
+            checksums = store.checksums
+            assert isinstance(checksums, Checksums), "such an engine has no checksums of its own"
             checksums.distrust = True
             self._journal = replay()
             checksums.distrust = False
-        self._recent.remove_left()
         if self._journal is None:
             small_writes.begin()
         else:
@@ -123,6 +126,11 @@ class LocalStores:
     def has_lost(self) -> bool:
         """Whether damage may have cost shards that recovery has not restored yet."""
         return self.first.integrity is not None and self.first.integrity.has_lost
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a log was damaged, so that any shard may lack acknowledged writes."""
+        return self._has_lost_log or (self.first.integrity is not None and self.first.integrity.is_outdated)
 
     def _refuse_absent_journal(self, config: SheepConfig) -> None:
         """A journal that is only not mounted, or not named on the command line, must not count as lost."""
@@ -138,11 +146,11 @@ class LocalStores:
     def _is_thin(self) -> bool:
         return self._latest.commits is not None
 
-    def _restore_sums(self, config: SheepConfig, checksums: Checksums, engine: OrderedCommits) -> None:
-        """Restores the checksums of shards that were busy at a crash. Those that lack a logged write fail them."""
+    def _give_up_damaged_logs(self, config: SheepConfig, storedir: StoreDirectory, engine: OrderedCommits) -> None:
+        """Has the engine keep each log of the base directory that lacks entries, so that none of it is replayed."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
         skips = config.journal is not None and config.journal.skip
-        if not (skips and self._alone):
+        if not (skips and is_only_storage_node(storedir)):
             logs.append((_journal_directory(config), JOURNAL, self._journal_ends))
         damaged = {}
         for directory, name, ends in logs:
@@ -151,13 +159,9 @@ class LocalStores:
                     raise LogDamaged(f"the journal in {directory} is not replayed")  # other hosts have those writes
             except LogDamaged as error:
                 damaged[directory, name, ends] = str(error)
-        left = self._recent.left()
-        if not damaged:
-            crash_sums.restore(checksums, engine, left)
-            return
-        self.corrupt = crash_sums.distrust(checksums, engine, left)
         for (directory, name, ends), reason in damaged.items():
             logger.error("%s; the node does not replay this log, and other hosts repair what it had", reason)
+            self._has_lost_log = True
             engine.integrity.keep(reason, file_paths(directory, name))
             ends.emptying((0, 1), ends.highest)
             for path in file_paths(directory, name):
@@ -185,29 +189,47 @@ class LocalStores:
         return thin or found if name in CLASSIC_STORES else found and not replacing and name != PACKS_STORE
 
     def _options(self, replacing: bool) -> StoreOptions:
-        return StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable)
+        return StoreOptions(
+            self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable,
+            checksummed=self._checksummed, saved_checksums=self._checksum_files.decode,
+        )  # fmt: skip
+
+    def _checksummed(self, engine: ObjectStore) -> LocalStore:
+        if self._checksums is None or self._checksums.engine is not engine:
+            self._checksums = Checksums(engine, self._checksum_files)
+        return LocalStore(engine, self._checksums)
 
     def _open(self, name: str, *, replacing: bool) -> LocalStore:
         engine = self._open_plugin(name, self._options(replacing))
-        recent = self._recent if self._durable else None
-        self._latest = LocalStore(engine, Checksums(engine, self._checksum_files, recent=recent))
-        return self._latest
+        self._latest = store = LocalStore(engine) if isinstance(engine, ChecksummedStore) else self._checksummed(engine)
+        store.after_upkeep = partial(self._drop_imported, store)
+        return store
+
+    def _drop_imported(self, store: LocalStore) -> None:
+        """Removes the checksum files once the engine has imported them."""
+        files = self._checksum_files
+        if files.in_use and isinstance(store.engine, ChecksummedStore) and not store.engine.imports_checksums:
+            files.renew()
+            files.end_if_unused()
 
     def _open_packs(self, former: ObjectStore, *, replacing: bool, converting: bool) -> ObjectStore:
         return self._open_plugin(PACKS_STORE, replace(self._options(replacing), former=former, converting=converting))
 
     def _with_log(self, store: LocalStore) -> LocalStore:
-        journal = self._journal
-        return store.with_small_writes(self._small_writes) if journal is None else store.with_journal(journal)
+        if self._journal is not None:
+            return store.with_log(JournaledWrites(store.checked, store.engine, self._journal))
+        if isinstance(store.engine, ChecksummedStore):
+            return store.with_undo_log(self._small_writes)
+        return store.with_log(SmallWrites(store.checked, store.engine, self._small_writes))
 
     def make(self, name: str, disks: tuple[str, ...] = ()) -> LocalStore:
         """Opens another store on ``disks``, by default the same ones. The caller closes the one before."""
         self._disks = disks or self._disks
         return self._with_log(self._open(name, replacing=True))
 
-    def open_packs(self, former: ObjectStore) -> ObjectStore:
-        """Opens the engine that takes over from ``former`` when the cluster becomes thin."""
-        return self._open_packs(former, replacing=False, converting=True)
+    def open_packs(self, former: ObjectStore, in_use: bool = True) -> ObjectStore:
+        """Opens the engine that takes over from ``former`` when the cluster is formatted as thin, or becomes thin."""
+        return self._open_packs(former, replacing=not in_use, converting=in_use)
 
     def finish(self, store: ObjectStore) -> None:
         """Flushes the logs into ``store``, which is the one in use, and closes it. For a clean stop."""

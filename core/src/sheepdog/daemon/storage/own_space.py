@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from sheepdog.toolkit.filestore.disk import PACKS, PACKS_LOG
 from sheepdog.toolkit.filestore.io import SECTOR_BYTES
 
 # Below the base directory: the emergency reserve, the notes of recovery, the small-write log and the Raft log.
@@ -17,10 +18,12 @@ PATTERNS = ("reserve", "recovery.*", "strip_log[01]", "raft/*")
 
 
 def reserved_bytes(base: str, disk: str) -> int:
-    """The bytes that these files of the base directory take on the file system of ``disk``; 0 if that has failed."""
+    """The bytes that these files and the disk's own log take on the file system of ``disk``; 0 after an error."""
     total = 0
     with suppress(OSError):
         device = os.stat(disk).st_dev
+        with suppress(FileNotFoundError):
+            total += os.stat(f"{disk}/{PACKS}/{PACKS_LOG}").st_blocks * SECTOR_BYTES
         for pattern in PATTERNS:
             for path in Path(base).glob(pattern):
                 with suppress(FileNotFoundError):

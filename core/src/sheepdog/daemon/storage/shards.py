@@ -24,7 +24,6 @@ from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
-from sheepdog.daemon.storage.idle_shards import IdleShards
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.daemon.storage.waves import Waves
@@ -46,7 +45,6 @@ SMALL_BYTES_MAX = 2 << 20
 SMALL_COUNT_MAX = 256
 LARGE_BYTES_MAX = 8 << 20
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
-LOADED, PREFETCHED = 1, 2
 
 
 class Shards:
@@ -115,15 +113,9 @@ class Shards:
         """Switches to another store or engine (format, conversion). Running work still ends on the old one."""
         self.store = store
         self._engine = store.commits
-        self._checksums = checksums = store.checksums
-        batches = self.creates_in_groups and not self._direct
-        self._idle = IdleShards(checksums, self.submit, self._batcher) if checksums and batches else None
-        self._journaled = store.log
-        small = store.small_writes
+        self._journaled, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
         self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
-        self._logged = small if self.durable else None
-        if self._logged is not None:
-            self._logged.flush_marks_with(self.before_flush)
+        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
         self.replaced()
 
     def busy(self, key: ShardKey) -> bool:
@@ -165,9 +157,11 @@ class Shards:
 
         self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
-    def _read(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, stage: int = 0) -> None:
-        """:param stage: ``LOADED`` or ``PREFETCHED``, if the read has waited for that."""
-        if stage and self._gated(key, done):
+    def _read(
+        self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, fetched: bool = False
+    ) -> None:
+        """:param fetched: the read has waited for ``_prefetch``."""
+        if fetched and self._gated(key, done):
             return
         view, length = memoryview(buffer), len(buffer)
         try:
@@ -180,12 +174,8 @@ class Shards:
                 view[count:] = bytes(length - count)
             done(0, buffer)
             return
-        if stage < PREFETCHED and length <= SMALL_READ_BYTES_MAX:
-            if self._prefetch(key, offset, buffer, done):
-                return
-            if stage < LOADED and self._idle is not None and not self._idle.is_loaded(key):
-                self._idle.reads.add((key, partial(self._read, key, offset, buffer, done, LOADED)))
-                return
+        if not fetched and length <= SMALL_READ_BYTES_MAX and self._prefetch(key, offset, buffer, done):
+            return
 
         def work() -> Buffer:
             count = self.store.read_into(key, view, offset_bytes=offset)
@@ -201,14 +191,13 @@ class Shards:
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
         ring = self._ring
-        checked = self._checksums
-        place = None if ring is None or checked is None else checked.file_to_prefetch(key, offset, len(buffer))
+        place = None if ring is None else self.store.place_of(key, offset, len(buffer))
         if ring is None or place is None:
             return False
 
         def cached(_: int) -> None:
             with self._batcher:
-                self._read(key, offset, buffer, done, PREFETCHED)
+                self._read(key, offset, buffer, done, True)
 
         return ring.start_read(place[0].fd, memoryview(buffer), place[1], cached)
 
@@ -236,11 +225,11 @@ class Shards:
             return Result.NETWORK_ERROR
         if len(data) > INLINE_BYTES_MAX or (self._lanes and key in self._lanes) or (self._direct and is_data(key[0])):
             return None
-        write = self._write_copy
+        write, store = self._write_copy, (key[1] == REPLICA and self._own) or self.store
         self.changed.add(key[0])
         try:
             written = write is not None and key[1] == REPLICA and write(key, data, offset, look)
-            if not (written or self.store.try_write(key, data, offset_bytes=offset)):
+            if not (written or store.try_write(key, data, offset_bytes=offset)):
                 return None
             if self.durable:
                 self._commits.expected.add(key)
@@ -252,7 +241,7 @@ class Shards:
         """As ``write``, always on a worker thread: the store may have to flush something first."""
         if self.gate is not None and self._gated(key, done):
             return
-        store, durable, before_flush = self.store, self.durable, self.before_flush
+        store, durable, before_flush = self.store, self.durable, self.before_log if self._own else self.before_flush
 
         def work() -> None:
             if durable:
@@ -263,26 +252,7 @@ class Shards:
 
     def write_unflushed(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """Makes a write for which ``try_write`` would have had to wait. It is not durable yet."""
-        store = self.store
-        work = partial(store.write, key, data, offset_bytes=offset, durable=False)
-        if self._idle is None or key in self._lanes or key.index != REPLICA or len(data) > INLINE_BYTES_MAX:
-            self._change(key, work, done)
-            return
-
-        def prepared() -> None:
-            try:
-                result = 0 if store.try_write(key, data, offset_bytes=offset) else None
-            except Exception as error:
-                result = self._failed(error)
-            if result is None:
-                self._start_change(key, work, done)
-            else:
-                self._leave_lane(key)
-                done(result, None)
-
-        self.changed.add(key[0])
-        self._lanes[key] = deque()
-        self._idle.writes.add((key, prepared))
+        self._change(key, partial(self.store.write, key, data, offset_bytes=offset, durable=False), done)
 
     def _commit_change(self, key: ShardKey, done: Done, result: int, _: object) -> None:
         if result or not self.durable:
@@ -320,12 +290,12 @@ class Shards:
         self.created(key)
         self.changed.add(key[0])
         self._commits.hurry()
-        if not sparse or self._logged is None or self._checksums is None:
+        if not sparse or self._own is None or key[1] != REPLICA or key in self._lanes:
             return None
-        if key in self._lanes or (only_new and not self.lacks(key)):
+        if only_new and not self.lacks(key):
             return None
         try:
-            made = self._logged.try_create(self._checksums, key, data, offset, size)
+            made = self._own.try_create(key, data, offset, size)
         except Exception as error:
             return self._failed(error)
         return 0 if made else None
@@ -356,24 +326,22 @@ class Shards:
 
         :param summary: that the source must have, or 0.
         """
-        if self._logged is None or self._checksums is None or key in self._lanes or source in self._lanes:
+        own = self._own
+        if own is None or key[1] != REPLICA or key in self._lanes or source in self._lanes:
             return False
         self.changed.add(key[0])
         self._commits.hurry()
         try:
-            return self._logged.try_share(self._checksums, key, source, size, summary)
+            return (not summary or own.try_summary(source) == summary) and own.try_share(key, source, size)
         except StoreError:
             return False  # the worker thread meets it again
 
-    def summary(self, key: ShardKey, done: Done, *, loaded: bool = False) -> None:
+    def summary(self, key: ShardKey, done: Done) -> None:
         """``done(SUCCESS, summary)``, at once if the shard's checksums are in memory."""
-        found = None if self._checksums is None else self._checksums.try_summary(key)
-        if found is not None:
-            done(0, found)
-        elif self._idle is None or loaded:
+        if (found := self.store.try_summary(key)) is None:
             self.submit(partial(self.store.summary, key), done)
         else:
-            self._idle.reads.add((key, partial(self.summary, key, done, loaded=True)))
+            done(0, found)
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
@@ -631,8 +599,6 @@ class Shards:
     def _write_strips(self, store: StripLog, changes: list[StripChange]) -> list[StoreError | None]:
         if self.durable:
             self.before_flush()
-        if self._idle is not None and self._checksums is not None and len(changes) > 1:
-            self._checksums.prepare_writes([change.record.key for change in changes])
         return store.write_strips(changes)
 
     def _strips_written(self, batch: list[tuple[StripChange, Done]], error: Exception | None, results: Any) -> None:
@@ -671,7 +637,7 @@ class Shards:
 
     def _before_commit(self, creates: bool) -> None:
         """On the thread of a group commit. :param creates: the thread makes shards first, which may flush."""
-        if creates or self._logged is None or not self.creates_in_groups:
+        if not self._covers_marks or (creates and self._own is None):
             self.before_flush()
         else:
             self.before_log()

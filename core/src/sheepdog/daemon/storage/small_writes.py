@@ -1,27 +1,13 @@
-"""The small-write log, which a node without ``-j`` uses for erasure-coded shards and for small changes of replicas.
+"""The small-write log, in which a node without ``-j`` keeps the undo records of its erasure-coded shards.
 
-*Erasure-coded shards.* A change in place needs the old content, so that it can be rolled back. A small change is logged
-with its old and new bytes, in one sequential write for all that are waiting. The shard itself is flushed when a file of
-the log is full. For a large change the old bytes are logged, and then the shard is written and flushed. With ``-n``
-nothing is flushed, and the entries lie in the page cache, which outlives the process.
-
-*Replicas.* A small write is made in the page cache and then logged, and is durable when its entry is. That costs one
-flush for all that are waiting, instead of one for each object. With ``-n`` replicas are not logged. A larger write goes
-*past* the log, which means that the replica itself is flushed. If the log has earlier changes of that replica, an entry
-cancels their replay after the flush.
-
-*New replicas in a thin cluster.* One with little data is logged like a write, and one that shares the blocks of a
-snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces one
-with logged writes is logged first, and made then.
-
-*Marks.* An object's mark (``recovery.notes``) must be durable before its change is, or the replicas could stay
-different after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks
-their objects. So a commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas
-themselves always does.
+A change in place needs the old content, so that it can be rolled back. A small change is logged with its old and new
+bytes, in one sequential write for all that are waiting. The shard itself is flushed when a file of the log is full. For
+a large change the old bytes are logged, and then the shard is written and flushed. With ``-n`` nothing is flushed, and
+the entries lie in the page cache, which outlives the process.
 
 The files are ``strip_log0`` and ``strip_log1`` in the base directory. They are created at the first such change, and
 removed at a clean stop unless a rollback is still due. Replacing a shard, removing it or marking it stale cancels the
-replay of its entries.
+replay of its entries. A store without a log of its own also uses them for replicas (``compat.object_store``).
 """
 
 from __future__ import annotations
@@ -35,13 +21,11 @@ from functools import partial
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage import journal_files
-from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal, WriteOut
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
-from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
-from sheepdog.daemon.storage.write_log import StripLog
+from sheepdog.daemon.storage.write_log import StripLog, WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 
@@ -62,7 +46,7 @@ class SmallWriteLog:
         self._directory = directory
         self.synced = synced
         self.of_copies = synced
-        """Whether small writes to replicas are logged too."""
+        """Whether small writes to replicas are logged too, for a store without a log of its own."""
         self._size_bytes = size_bytes
         self._lock = threading.Lock()
         self._made: Journal | None = None
@@ -158,29 +142,28 @@ class SmallWriteLog:
             self._made.finish()
 
 
-class SmallWrites(StripLog):
-    """Logs the changes of erasure-coded shards, and small changes of replicas."""
+class UndoLog(StripLog):
+    """Logs the changes of erasure-coded shards, and passes those of replicas on to the store."""
 
-    def __init__(self, checked: Checksums | ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
+    def __init__(self, checked: ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
         super().__init__(checked, engine, log)
-        self._log = log
+        self._log = self.files = log
 
     @property
     def logs_replicas(self) -> bool:
-        """Whether writes to replicas are logged. If not, a caller may pass them straight to the checksums."""
-        return self._log.of_copies
+        """Whether writes to replicas are logged. If not, a caller may pass them straight to the store below."""
+        return False
 
     def count_unlogged(self, keys: Sequence[ShardKey]) -> int:
-        """How many of these replicas have changes that only a flush of their own makes durable."""
-        return len(self._past_log.keys() & keys)
+        """How many of these shards have changes that only a flush of their own makes durable."""
+        return len(keys)
 
     def flush_marks_with(self, flush_marks: Callable[[], None]) -> None:
         """``sync`` calls this whenever the log cannot stand in for the marks."""
         self._log.flush_marks = flush_marks
 
-    def _flush(self, keys: Iterable[ShardKey]) -> None:
-        self._log.flush_marks()  # the entries that stood in for them are about to go
-        super()._flush(keys)
+    def _logs(self, key: ShardKey) -> bool:
+        return key.index != REPLICA and self._log.synced
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
         self.void_all((key,), gone=gone)
@@ -191,211 +174,62 @@ class SmallWrites(StripLog):
         :param gone: their last changes cannot be rolled back any more either.
         """
         journal = self._log.made
-        if journal is None or journal.failed:
+        if journal is None or journal.failed or not keys:
             return
         dropped = [journal.drop_strip(key) for key in keys] if gone else []
         logged = journal.mentioned(keys)
         if logged and self._log.synced:
             self._checked.sync(logged)
-        _forget(journal, logged, commit=any(dropped))
+        self._forget(journal, logged, commit=any(dropped))
 
-    def _survives(self, source: ShardKey) -> bool:
-        """Whether a replay would find the replica as it is now, which an entry that shares its blocks relies on."""
-        return source not in self._making and source not in self._past_log  # in this order: see ``making``
+    @staticmethod
+    def _forget(journal: Journal, keys: Sequence[ShardKey], *, commit: bool = False) -> None:
+        for key in keys:
+            journal.forget(key)
+        if keys or commit:
+            journal.commit()
 
     # ---- changes
 
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
-        with self.making((key,)):
-            self._create(key, data, offset_bytes, size_bytes, sparse=sparse, durable=durable)
-
-    def _create(
-        self, key: ShardKey, data: Buffer, offset_bytes: int, size_bytes: int, *, sparse: bool, durable: bool
-    ) -> None:
         make = partial(self._checked.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
-        journal = self._journal_for_new(key) if sparse and len(data) <= COPY_BYTES_MAX else None
-        if journal is None:
-            self._make_anew(key, make, durable=durable)
-            return
-        add = partial(
-            journal.add, JournalKind.STORE, key, bytes(data), offset=offset_bytes, create=True, size_bytes=size_bytes
-        )
-        if not journal.patches(key):
-            make(durable=False)
-            self._logged(key, add(), durable=durable)
-            return
-        # Any commit of the index can make the new replica durable, and a replay must not end with older changes of it.
-        entry = add(applying=True)
-        try:
-            journal.commit(entry)
-            make(durable=False)
-        except StoreError:
-            journal.applied(entry)
-            self._void(key)  # the entry must not take effect later
-            raise
-        finally:
-            journal.applied(entry)
-        self._logged(key, entry, durable=durable)
-
-    def try_create(self, checksums: Checksums, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
-        """As ``Checksums.try_create``. The creation is logged."""
-        journal = self._log.made if len(data) <= COPY_BYTES_MAX and self._logs_new(key) else None
-        if journal is None or journal.patches(key):
-            return False
-        if not checksums.try_create(key, data, offset, size):
-            return False
-        if not journal.add(JournalKind.STORE, key, bytes(data), offset=offset, create=True, size_bytes=size):
-            self._note_past(key)
-        return True
-
-    def try_share(self, checksums: Checksums, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
-        """As ``Checksums.try_share``. The creation is logged."""
-        journal = self._log.made if self._survives(source) and self._logs_new(key) else None
-        if journal is None or journal.mentions(key):
-            return False
-        if not checksums.try_share(key, source, size, summary):
-            return False
-        if not journal.add(JournalKind.SHARE, key, offset=source[0]):
-            self._note_past(key)
-        return True
-
-    def _logs_new(self, key: ShardKey) -> bool:
-        return self._commits is not None and self._log.of_copies and key.index == REPLICA
-
-    def _journal_for_new(self, key: ShardKey) -> Journal | None:
-        """The log, if it can make the creation of this shard durable."""
-        return self._log.get(for_copies=True) if self._logs_new(key) else None
-
-    def _logged(self, key: ShardKey, entry: int, *, durable: bool) -> None:
-        """:param entry: the number of the change in the log, 0 if it has none."""
-        if not entry:
-            self._note_past(key)
-        if durable:
-            self.sync((key,))
+        self._make_anew(key, make, durable=durable)
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        @self.making((key,))
-        def finish(*, durable: bool) -> None:
-            source, engine = incoming.source, self._commits
-            journal = None if source is None else self._journal_for_new(key)
-            if (
-                journal is None
-                or source is None
-                or not (engine and engine.can_share(key, source) and engine.is_new(key))
-            ):
-                self._make_anew(key, incoming.inner.finish, durable=durable)
-                return
-            self._void(key)
-            incoming.inner.finish(durable=False)
-            entry = journal.add(JournalKind.SHARE, key, offset=source.oid) if self._survives(source) else 0
-            self._logged(key, entry, durable=durable)
-
-        incoming = WrappedIncoming(self._checked.receive(key, size_bytes, sparse=sparse), finish)
-        return incoming
+        inner = self._checked.receive(key, size_bytes, sparse=sparse)
+        return WrappedIncoming(inner, partial(self._make_anew, key, inner.finish))
 
     def _make_anew(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
-        if (
-            key.index != REPLICA or self._commits is not None
-        ):  # the commit of another shard can make a thin one durable at any moment
-            self._void(key, gone=True)
-        make(durable=durable)
-        if key.index == REPLICA and not durable:
-            self._note_past(key)
-        self._forget_copy(key)
-
-    def _logs(self, key: ShardKey) -> bool:
-        return self._log.of_copies if key.index == REPLICA else self._log.synced
-
-    def _forget_copy(self, key: ShardKey) -> None:
-        """Voids the entries of a replica that has been replaced or removed.
-
-        Not earlier: until then, the log may have the only copy of acknowledged changes.
-        """
-        journal = self._log.made
-        if key.index == REPLICA and journal is not None and journal.mentions(key):
-            journal.forget(key)
-            journal.commit()
+        with self.making((key,)):
+            if key.index != REPLICA:
+                self._void(key, gone=True)
+            make(durable=durable)
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         if key.index != REPLICA:
             self._void(key)
-            self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable)
-            return
-        journal = self._log.get(for_copies=True) if self._log.of_copies else None
-        logged = journal is not None and journal.mentions(key)
-        if journal is not None and len(data) <= (REDO_BYTES_MAX if logged else COPY_BYTES_MAX):
-            # Bypassing the log after logged changes would cost a flush of the replica, and an entry to cancel them.
-            self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
-            self._logged(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
-            return
-        self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable and not logged)
-        self._changed_past(key, logged=logged, durable=durable)
-
-    def _changed_past(self, key: ShardKey, *, logged: bool, durable: bool) -> None:
-        """Follows a change of a replica that is not logged. :param logged: the log has older changes of it."""
-        if logged:
-            self._log.flush_marks()  # no entry stands in for the mark of this change
-            self._checked.sync((key,))  # includes the logged changes, which must not be replayed over these bytes
-            self._forget_copy(key)
-        elif not durable:
-            self._note_past(key)
-
-    def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
-        journal = self._log.made
-        logged = key.index == REPLICA and journal is not None and journal.mentions(key)
-        if key.index != REPLICA:
-            self._void(key)
-        self._checked.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=durable and not logged)
-        if key.index == REPLICA:
-            self._changed_past(key, logged=logged, durable=durable)
+        self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable)
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
-        if key[1] != REPLICA:
-            if ready := self._checked.ready(key):
-                self.write(key, data, offset_bytes=offset_bytes, durable=False)
-            return ready
-        if not self._log.of_copies:
-            return self._checked.try_write(key, data, offset_bytes=offset_bytes)
-        journal = self._log.made
-        if len(data) > REDO_BYTES_MAX or not self._checked.try_write(key, data, offset_bytes=offset_bytes):
-            return False
-        if not (
-            journal is not None
-            and (len(data) <= COPY_BYTES_MAX or journal.mentions(key))
-            and journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes)  # the caller reuses it
-        ):
-            self._note_past(key)  # the next ``sync`` flushes it, and creates the log
-        return True
+        if key[1] != REPLICA and (journal := self._log.made) is not None and journal.mentions(key):
+            return False  # cancelling its entries takes a flush
+        return self._checked.try_write(key, data, offset_bytes=offset_bytes)
+
+    def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
+        if key.index != REPLICA:
+            self._void(key)
+        self._checked.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=durable)
 
     def remove(self, key: ShardKey) -> None:
-        journal = self._log.made
-        # A replay takes a missing replica for one that is yet to be shared, but its source may have changed by now.
-        if key.index != REPLICA or (self._commits is not None and journal is not None and journal.patches(key)):
+        if key.index != REPLICA:
             self._void(key, gone=True)
         self._checked.remove(key)
-        if key.index == REPLICA:
-            self._note_past(key)
-        self._forget_copy(key)
 
     def remove_many(self, keys: Sequence[ShardKey]) -> None:
-        """Takes the steps of ``remove``, each with one flush or one append for all shards."""
-        journal, after = self._log.made, set[ShardKey]()
-        if journal is not None and not journal.failed:
-            logged, thin = journal.mentioned(keys), self._commits is not None
-            before = [key for key in logged if key.index != REPLICA or (thin and journal.patches(key))]
-            after = set(logged).difference(before)
-            dropped = [journal.drop_strip(key) for key in keys if key.index != REPLICA]
-            if before and self._log.synced:
-                self._checked.sync(before)
-            _forget(journal, before, commit=any(dropped))
+        self.void_all([key for key in keys if key.index != REPLICA], gone=True)
         self._checked.remove_many(keys)
-        if self._log.of_copies:
-            with self._past_lock:
-                self._past_log.update((key, object()) for key in keys if key.index == REPLICA)
-        if journal is not None:
-            _forget(journal, sorted(after))
 
     def retire(self, key: ShardKey, epoch: int) -> None:
         self._void(key)
@@ -417,26 +251,11 @@ class SmallWrites(StripLog):
             self._log.made.reset()
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
-        log = self._log
-        if not log.of_copies:
-            log.flush_marks()
-            self._checked.sync(keys)
-            return
-        changes = {key: self._past_log.get(key) for key in keys}
-        past = [key for key, change in changes.items() if change is not None or key.index != REPLICA]
-        journal = log.get(for_copies=True)
-        if journal is None or not journal.commit():
-            past = list(changes)
-        if past:
-            log.flush_marks()
-            self._checked.sync(past)
+        keys = tuple(keys)
+        changes = {key: self._past_log.get(key) for key in keys} if self._past_log else {}
+        self._checked.sync(keys)
+        if changes:
             self._flushed(changes)
-
-    @property
-    def makes_durable(self) -> bool:
-        """Whether one append makes the changes of many shards durable."""
-        journal = self._log.made if self._log.of_copies else None
-        return journal is not None and not journal.failed
 
     # ---- erasure-coded shards
 
@@ -502,13 +321,6 @@ class SmallWrites(StripLog):
         if self._log.made is None or self._log.made.gone:
             self._engine.release()
         self._checked.close()
-
-
-def _forget(journal: Journal, keys: Sequence[ShardKey], *, commit: bool = False) -> None:
-    for key in keys:
-        journal.forget(key)
-    if keys or commit:
-        journal.commit()
 
 
 def _flush_nothing(_: Iterable[ShardKey]) -> None:

@@ -1,29 +1,25 @@
-"""The write log of the local store. ``journal`` has the rules of order.
+"""What both write logs of the base directory do for erasure-coded shards. ``journal`` has the rules of order.
 
-``StripLog`` has what both kinds of log do for erasure-coded shards. ``JournaledWrites`` logs all changes (``-j``),
-and ``small_writes`` only those that gain by it. Methods that ``ObjectStore`` has too keep its contract.
+``small_writes`` logs only these changes, and ``compat.object_store`` adds those of replicas. Methods that
+``ObjectStore`` has too keep its contract.
 """
 
 from __future__ import annotations
 
 import threading
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Protocol
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import OrderedCommits
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
-from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import Journal, WriteOut
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
-from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import StoreError, StoreFull
-from sheepdog.model.journal_entry import JournalKind, entry_bytes
-
-PENDING_MAX = 1024  # uncommitted entries for which no request waits
+from sheepdog.model.journal_entry import JournalKind
 
 
 class Log(Protocol):
@@ -46,7 +42,7 @@ class Log(Protocol):
 class StripLog:
     """Changes erasure-coded shards so that the change can be rolled back, also after a crash."""
 
-    def __init__(self, checked: Checksums | ObjectStore, engine: ObjectStore, journal: Log) -> None:
+    def __init__(self, checked: ObjectStore, engine: ObjectStore, journal: Log) -> None:
         self.use(checked, engine)
         self._given = journal
         # The shards with unflushed changes in place, each with a token of its last change. The token is set after the
@@ -55,13 +51,12 @@ class StripLog:
         self._past_lock = threading.Lock()  # held briefly
         self._past_log: dict[ShardKey, object] = {}
         """The shards with changes that are neither logged nor flushed, each with a token of its last change."""
-        self._making: set[ShardKey] = set()
         self._revived: dict[ShardKey, object] = {}
         """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
         self.strips_left = journal.strips()  # as the start found them
         journal.serve(self._flush, self._write_out)
 
-    def use(self, checked: Checksums | ObjectStore, engine: ObjectStore) -> None:
+    def use(self, checked: ObjectStore, engine: ObjectStore) -> None:
         """Applies changes to ``checked``: the checksums of this engine, or the engine itself."""
         self._checked = checked
         self._engine = engine
@@ -90,6 +85,11 @@ class StripLog:
         if number:
             self._journal.commit(number)
 
+    @property
+    def makes_durable(self) -> bool:
+        """Whether one append to this log makes the changes of many shards durable."""
+        return False
+
     # ---- changes past the log
 
     def _logs(self, key: ShardKey) -> bool:
@@ -104,16 +104,13 @@ class StripLog:
 
     @contextmanager
     def making(self, keys: Sequence[ShardKey]) -> Iterator[None]:
-        """The caller creates these shards. They exist before they are logged or flushed, and may after an error."""
-        self._making.update(keys)
+        """The caller creates these shards. They may exist after an error, without being durable."""
         try:
             yield
         except BaseException:
             for key in keys:
                 self._note_past(key)
             raise
-        finally:
-            self._making.difference_update(keys)
 
     def _revive(self, key: ShardKey, epoch: int) -> None:
         with self.making((key,)):
@@ -275,147 +272,24 @@ class StripLog:
         self._journal.commit()
 
 
-class JournaledWrites(StripLog):
-    """Makes every change durable by an entry in the journal."""
+class WrappedIncoming(Incoming):
+    """Wraps ``inner``, but completes the shard with the given ``finish(durable=...)``."""
 
-    def _settle(self, number: int, key: ShardKey) -> None:
-        """Makes the change with that entry durable: by the journal, or by a flush if the journal has failed."""
-        self._flush_past((key,))
-        if not number or not self._journal.commit(number):
-            self._checked.sync([key])
+    def __init__(self, inner: Incoming, finish: Callable[..., None]) -> None:
+        self.inner = inner
+        self._finish = finish
 
-    @property
-    def makes_durable(self) -> bool:
-        """Whether one append makes the changes of many shards durable."""
-        return not self._journal.failed
+    def write(self, data: Buffer, *, offset_bytes: int) -> None:
+        self.inner.write(data, offset_bytes=offset_bytes)
 
-    # ---- changes
+    def write_summed(self, data: Buffer, sums: array[int]) -> None:
+        self.inner.write_summed(data, sums)
 
-    def create(
-        self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
-    ) -> None:
-        checked, journal = self._checked, self._journal
-        number = 0
-        journal.drop_strip(key)
-        if entry_bytes(len(data)) <= journal.entry_bytes_max:
-            number = journal.add(
-                JournalKind.STORE, key, data, offset=offset_bytes, create=True, size_bytes=size_bytes, applying=True
-            )
-        try:
-            journaled = bool(number) and journal.commit(number)
-            try:
-                checked.create(
-                    key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse, durable=not journaled
-                )
-            except BaseException:
-                # Nothing has changed, so the entry must not take effect later.
-                journal.applied(number)
-                checked.sync([key])
-                self._leave(key)
-                raise
-        finally:
-            self._dirty[key] = object()
-            journal.applied(number)
-        if not journaled:
-            self._leave(key)
-        elif journal.failed:
-            checked.sync([key])  # the journal has failed while the file was created
+    def take(self, source: ShardKey) -> bool:
+        return self.inner.take(source)
 
-    def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        inner = self._checked.receive(key, size_bytes, sparse=sparse)
-        return WrappedIncoming(inner, partial(self._received, key, inner))
+    def finish(self, *, durable: bool) -> None:
+        self._finish(durable=durable)
 
-    def _received(self, key: ShardKey, incoming: Incoming, *, durable: bool) -> None:
-        """Flushes a shard that has arrived in chunks instead of logging it, and voids its older entries."""
-        self._journal.drop_strip(key)
-        try:
-            with self.making((key,)):
-                incoming.finish(durable=True)
-        finally:
-            self._dirty[key] = object()
-        self._leave(key)
-
-    def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
-        try:
-            self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
-        finally:
-            self._dirty[key] = object()
-        if entry_bytes(len(data)) > self._journal.entry_bytes_max:
-            self._checked.sync([key])
-            self._leave(key)
-            return
-        # The caller may reuse its buffer, so the journal needs a copy unless this call waits for the entry.
-        lent = data if durable else bytes(data)
-        number = self._journal.add(JournalKind.STORE, key, lent, offset=offset_bytes)
-        if durable:
-            self._settle(number, key)
-
-    def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
-        try:
-            self._checked.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=False)
-        finally:
-            self._dirty[key] = object()
-        self._checked.sync([key])
-        self._leave(key)
-
-    def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
-        journal = self._journal
-        if entry_bytes(len(data)) > journal.entry_bytes_max:
-            return False
-        try:
-            if not self._checked.try_write(key, data, offset_bytes=offset_bytes):
-                return False
-        finally:
-            self._dirty[key] = object()
-        journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes)
-        return True
-
-    def remove(self, key: ShardKey) -> None:
-        self._checked.remove(key)
-        self._journal.drop_strip(key)
-        self._journal.add(JournalKind.REMOVE, key)
-
-    def remove_many(self, keys: Sequence[ShardKey]) -> None:
-        self._checked.remove_many(keys)
-        for key in keys:
-            self._journal.drop_strip(key)
-            self._journal.add(JournalKind.REMOVE, key)
-
-    def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
-        self._checked.sync([key])
-        self._leave(key)
-        return self._checked.put_back(key, old, durable=True)
-
-    def retire(self, key: ShardKey, epoch: int) -> None:
-        self._set_apart(key, lambda: self._checked.retire(key, epoch))
-
-    def revive(self, key: ShardKey, epoch: int) -> None:
-        self._set_apart(key, lambda: self._revive(key, epoch))
-
-    def _set_apart(self, key: ShardKey, change: Callable[[], None]) -> None:
-        if not self._journal.mentions(key):
-            change()
-            return
-        self._checked.sync([key])
-        change()
-        # This needs no commit: without the entry, a replay only restores what was there before.
-        self._journal.add(JournalKind.FORGET, key)
-        if self._journal.pending > PENDING_MAX:
-            self._journal.commit()
-
-    def wipe(self) -> None:
-        self._checked.wipe()
-        self._dirty.clear()
-        self._past_log.clear()
-        self._journal.reset()
-
-    def sync(self, keys: Iterable[ShardKey]) -> None:
-        keys = tuple(keys)
-        self._flush_past(keys)
-        if not self._journal.commit():
-            self._checked.sync(keys)
-
-    def close(self) -> None:
-        if self._journal.gone:
-            self._engine.release()  # no rollback is possible without the journal
-        self._checked.close()
+    def discard(self) -> None:
+        self.inner.discard()

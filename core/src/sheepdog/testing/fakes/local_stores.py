@@ -5,13 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from sheepdog.contracts.store import ObjectStore
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import Checksums
+from sheepdog.contracts.store_interfaces import ChecksummedStore
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksums import Checksums
 from sheepdog.daemon.storage.local_store import LocalStore
 
 
 def checksummed(engine: ObjectStore, files: ChecksumFiles, **more: Any) -> LocalStore:  # Any: as for ``Checksums``
-    """A store with checksums and without a log."""
+    """A store with checksums and without a log. An engine with its own checksums gets no others."""
+    if isinstance(engine, ChecksummedStore):
+        return LocalStore(engine)
     return LocalStore(engine, Checksums(engine, files, **more))
 
 

@@ -21,7 +21,7 @@ from sheepdog.contracts.store_interfaces import (
     SelfChecking,
     ShardBatches,
 )
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.fakes.local_stores import checksummed

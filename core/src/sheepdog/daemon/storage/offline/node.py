@@ -11,10 +11,10 @@ from typing import cast
 
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import read_saved, stored_generation, unpack_saved
 from sheepdog.daemon.identity import CRASHED, HostRecord
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of, sums_of
-from sheepdog.daemon.storage.checksum_files import read_saved, stored_generation, unpack_saved
 from sheepdog.daemon.storage.disk_labels import Label, read_label
 from sheepdog.daemon.storage.identity_files import DiskRecord, read_identity
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT
@@ -218,16 +218,19 @@ class StoppedNode:
     def read(self, key: ShardKey, version: ShardVersion, offset: int, length: int) -> ShardContent:
         """As ``ShardVersion.read``, compared with the checksums."""
         content = version.read(offset, length)
+        is_verified = bytes(trust == Trust.VERIFIED for trust in content.trust)
+        if not self.logs_intact:
+            content.limit(Trust.DOUBTFUL)
+        if all(is_verified):
+            return content  # the store has checksums of its own
         record = version.checksums() if version.checksums is not None and self._generation else None
         saved = unpack_saved(record, key, self._generation) or read_saved(
             self.base, key, version.stale, self._generation
         )
         if saved is None or len(saved.sums) != block_count(version.size):
-            if not self.logs_intact:
-                content.limit(Trust.DOUBTFUL)
             return content
         for block, (found, known) in enumerate(zip(_sums(content.data), saved.sums[offset >> 12 :], strict=False)):
-            if known and content.trust[block]:
+            if known and content.trust[block] and not is_verified[block]:
                 content.trust[block] = Trust.VERIFIED if (found or 1) == known else Trust.UNREADABLE
         return content
 

@@ -10,18 +10,16 @@ import logging
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Sequence
 from itertools import chain, islice
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import Saved
+from sheepdog.daemon.compat.object_store.deleted_inodes import may_be_deleted, sums_of_deleted
+from sheepdog.daemon.compat.object_store.known_sums import KnownSums
+from sheepdog.daemon.compat.object_store.saved_sums import SavedSums
 from sheepdog.daemon.storage.block_sums import block_count
-from sheepdog.daemon.storage.checksum_files import Saved
-from sheepdog.daemon.storage.deleted_inodes import may_be_deleted, sums_of_deleted
-from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.saved_sums import SavedSums
-from sheepdog.errors import ObjectNotFound, StoreError
-from sheepdog.model.ids import is_data
+from sheepdog.errors import StoreError
 
 logger = logging.getLogger(__name__)
 
@@ -32,14 +30,7 @@ SAVED_AT_ONCE = 32  # shards in one transaction, for which the first reads and w
 class SumTable:
     """The checksums of one store. Thread-safe."""
 
-    def __init__(
-        self,
-        engine: ObjectStore,
-        files: SavedSums,
-        memory_bytes_max: int,
-        renewed: Callable[[ShardKey, KnownSums], None],
-    ) -> None:
-        """:param renewed: is called when a shard is new, and before its first change in each period."""
+    def __init__(self, engine: ObjectStore, files: SavedSums, memory_bytes_max: int) -> None:
         self.engine = engine
         self._files = files
         self._memory_bytes_max = memory_bytes_max
@@ -52,7 +43,6 @@ class SumTable:
         """The token of the current period. A shard that has changed in it is not idle until it ends."""
         self.distrust = False
         """If set, a shard that changes discards the checksums that it had on disk."""
-        self.renewed = renewed
         # Each state is in one of these, the oldest first. A plain dict is slow to find its first key after removals.
         self._changed: OrderedDict[ShardKey, KnownSums] = OrderedDict()
         self._resting: OrderedDict[ShardKey, KnownSums] = OrderedDict()
@@ -131,18 +121,6 @@ class SumTable:
                 self._put(key, state)
             return state
 
-    def load_all(self, keys: Sequence[ShardKey]) -> dict[ShardKey, KnownSums]:
-        """As ``load`` for those of the shards that exist, with one query for most."""
-        states = {}
-        with self.lock:
-            if missing := [key for key in keys if key not in self.states and is_data(key.oid)]:
-                for key, found in self._files.intact(missing).items():
-                    self._put(key, KnownSums.of(found))
-            for key in keys:
-                with suppress(ObjectNotFound):
-                    states[key] = self.load(key)
-        return states
-
     # ---- on disk
 
     def saved(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
@@ -192,28 +170,24 @@ class SumTable:
 
     # ---- changes
 
-    def begin(self, shards: Mapping[ShardKey, KnownSums]) -> None:
-        """Ends the idle state of the shards, and durably drops their saved checksums. Their ``changes`` are odd."""
+    def begin(self, key: ShardKey, state: KnownSums) -> None:
+        """Ends the idle state of the shard, and durably drops its saved checksums. Its ``changes`` is odd."""
         with self.lock:
-            for key, state in shards.items():
-                if self.states.get(key) is not state:
-                    self._put(key, state)  # it was evicted, and a reader may have loaded it again
-            if saved := [key for key, state in shards.items() if state.saved]:
-                self._files.drop_all(saved)
+            if self.states.get(key) is not state:
+                self._put(key, state)  # it was evicted, and a reader may have loaded it again
+            if saved := state.saved:
+                self._files.drop(key)
         if saved:
             self._files.flush()
         with self.lock:
-            for key in saved:
-                shards[key].saved = False  # only now, so that the next change retries a failed drop or flush
+            if saved:
+                state.saved = False  # only now, so that the next change retries a failed drop or flush
                 if self.distrust:
-                    self.set_sums(key, shards[key], None)
-            for key, state in shards.items():
-                if state.period is not self.period:
-                    state.period = self.period
-                    self.renewed(key, state)
-                if self.states.get(key) is not state:
-                    self._put(key, state)  # it was evicted during the flush
-                self._note_change(key, state)
+                    self.set_sums(key, state, None)
+            state.period = self.period
+            if self.states.get(key) is not state:
+                self._put(key, state)  # it was evicted during the flush
+            self._note_change(key, state)
 
     def hold(self, key: ShardKey) -> KnownSums | None:
         """Begins a change that replaces or removes the live shard, and returns its state, if it has one.
@@ -243,7 +217,6 @@ class SumTable:
             if not state.saved:  # otherwise it is still idle, and its next change has to drop the saved sums
                 state.period = self.period
                 self._note_change(key, state)
-                self.renewed(key, state)
         state.end_change()
 
     def drop_saved(self, key: ShardKey, state: KnownSums | None) -> None:
@@ -261,7 +234,6 @@ class SumTable:
             state.period = self.period
             self._put(key, state)
             self._note_change(key, state)
-            self.renewed(key, state)
 
     # ---- saving the checksums of idle shards
 

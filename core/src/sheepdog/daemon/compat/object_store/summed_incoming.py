@@ -8,8 +8,8 @@ from typing import TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer
+from sheepdog.daemon.compat.object_store.known_sums import KnownSums
 from sheepdog.daemon.storage.block_sums import add_piece, sums_of_new
-from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.model.ids import ShardKey
 
 Replace: TypeAlias = Callable[[bool, Callable[[], None], Callable[[], "array[int] | None"]], None]
@@ -56,29 +56,3 @@ class SummedIncoming(Incoming):
 
     def discard(self) -> None:
         self._inner.discard()
-
-
-class WrappedIncoming(Incoming):
-    """Wraps ``inner``, but completes the shard with the given ``finish(durable=...)``."""
-
-    def __init__(self, inner: Incoming, finish: Callable[..., None]) -> None:
-        self.inner = inner
-        self._finish = finish
-        self.source: ShardKey | None = None
-        """The shard whose content it has taken."""
-
-    def write(self, data: Buffer, *, offset_bytes: int) -> None:
-        self.inner.write(data, offset_bytes=offset_bytes)
-
-    def write_summed(self, data: Buffer, sums: array[int]) -> None:
-        self.inner.write_summed(data, sums)
-
-    def take(self, source: ShardKey) -> bool:
-        self.source = source if self.inner.take(source) else None
-        return self.source is not None
-
-    def finish(self, *, durable: bool) -> None:
-        self._finish(durable=durable)
-
-    def discard(self) -> None:
-        self.inner.discard()

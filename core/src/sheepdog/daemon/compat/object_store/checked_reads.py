@@ -11,13 +11,15 @@ from __future__ import annotations
 import hashlib
 import threading
 from array import array
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Verified
-from sheepdog.contracts.store_interfaces import NewShard, ShardBatches
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.known_sums import KnownSums
+from sheepdog.daemon.compat.object_store.saved_sums import SavedSums
+from sheepdog.daemon.compat.object_store.sum_table import SumTable
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
@@ -30,11 +32,7 @@ from sheepdog.daemon.storage.block_sums import (
     sums_of_new,
     with_stored,
 )
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.saved_sums import SavedSums
-from sheepdog.daemon.storage.sum_table import SumTable
-from sheepdog.errors import ShardCorrupt, StoreBusy, StoreError
+from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.toolkit.filestore.direct import DirectFiles
 from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, Ticket, native
 from sheepdog.toolkit.net.file_ranges import FileRange
@@ -52,13 +50,10 @@ class CheckedReads:
 
     def __init__(self, engine: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         self._files = SavedSums(files)
-        self._table = SumTable(engine, self._files, memory_bytes_max, self._renewed)
+        self._table = SumTable(engine, self._files, memory_bytes_max)
         self._states = self._table.states
         self._closed = threading.Event()
         self.use(engine)
-
-    def _renewed(self, key: ShardKey, state: KnownSums) -> None:
-        """See ``SumTable``. Reads need no action."""
 
     def use(self, engine: ObjectStore) -> None:
         """Uses this engine from now on. It must have all shards of the previous one."""
@@ -88,15 +83,6 @@ class CheckedReads:
         part = wide[offset - begin : min(count, end - begin)]
         view[: len(part)] = part
         return len(part), reason
-
-    def is_loaded(self, key: ShardKey) -> bool:
-        """Whether ``prepare_reads`` would have nothing to do for the shard. Never waits."""
-        return key in self._states and self.engine.ready(key)
-
-    def prepare_reads(self, keys: Sequence[ShardKey]) -> dict[ShardKey, KnownSums]:
-        """Loads the checksums of the shards that exist, and has the engine look them up, with few queries."""
-        self.engine.preload(keys)
-        return self._table.load_all(keys)
 
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
         state = self._states.get(key)
@@ -133,7 +119,7 @@ class CheckedReads:
             return None
         return count
 
-    def file_to_prefetch(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
+    def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
         """After ``try_read_into`` gave ``None``: the open file and offset that it may have missed in the cache."""
         if key not in self._states:
             return None
@@ -200,15 +186,6 @@ class CheckedReads:
             if any(known and known != zero for known, zero in zip(state.sums, zeros, strict=True)):
                 return False  # even if the disk shows zeros
         return self.engine.blank(key)
-
-    def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
-        """Yields each of the first shards if it is idle, stores at most ``bytes_max`` and matches its saved sums.
-
-        For the others it yields ``None``. The caller reads those singly, which reports what is wrong with them.
-        """
-        with suppress(StoreError):
-            for found in self.engine.read_many(keys, bytes_max) if isinstance(self.engine, ShardBatches) else ():
-                yield found[0] if found and self._files.record_of(found[0]) == found[1] else None
 
     def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
         found = self.engine.extents(key, epoch=epoch)
@@ -286,11 +263,6 @@ class CheckedReads:
     def known(self, key: ShardKey) -> bool:
         state = self._states.get(key)
         return self._table.saved(key) is not None if state is None else state.sums is not None
-
-    def unknown(self, keys: Sequence[ShardKey]) -> list[ShardKey]:
-        """Those of the shards that are not ``known``. Their saved checksums are read with one query."""
-        saved = self._files.intact([key for key in keys if key not in self._states])
-        return [key for key in keys if key not in saved and not self.known(key)]
 
     def doubt(self, key: ShardKey) -> None:
         self._table.doubt(key)

@@ -6,8 +6,8 @@ from array import array
 
 from xxhash import xxh3_64_intdigest
 
+from sheepdog.daemon.compat.object_store.checksum_files import Saved
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, MANY, MASK, block_count, sums_of
-from sheepdog.daemon.storage.checksum_files import Saved
 from sheepdog.toolkit.filestore.open_files import CLOSED
 
 OTHER_BYTES = 400  # of memory, beside the sums

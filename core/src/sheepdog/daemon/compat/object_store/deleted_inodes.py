@@ -10,8 +10,8 @@ from __future__ import annotations
 from array import array
 
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import Saved
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, sums_of_new, without_last_zeros
-from sheepdog.daemon.storage.checksum_files import Saved
 from sheepdog.errors import ProtocolError, StoreError
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import InodeHeader

@@ -39,8 +39,8 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.compat.object_store.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of, version_named
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
-from sheepdog.daemon.storage.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of, version_named
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
 from sheepdog.toolkit.file_access import is_full
@@ -106,12 +106,12 @@ class ChecksumFiles:
         self._failing = False
         self.unreadable: set[ShardKey] = set()
         """The live shards whose file could not be read. It may be readable later, so a change has to drop it."""
+        self.was_removed = not os.path.lexists(self._root)
+        """The directory did not exist. An operator removes it to make the node trust whatever is on its disks."""
         try:
             os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
-        self.run, self.previous_run = secrets.randbits(63), 0
-        """Identify this process, and the last one whose checksums still count (``recent_sums``)."""
         self.generation = 0
         self._former_generation = 0  # of the files that release 0.1.0 has left
         self._next: list[int] = []  # the identity of a new config file that is about to be renamed into place
@@ -147,7 +147,7 @@ class ChecksumFiles:
                 logger.info("recomputing the checksums: %s", reason)
             self.generation = self._former_generation = secrets.randbits(63)
         else:
-            self._former_generation, self.previous_run = state["generation"], state["run"]
+            self._former_generation = state["generation"]
             self.generation = state["own"] or secrets.randbits(63)
             if self.durable and state["boot"] == self._boot_id:
                 # A former process may have died between a removal and its flush.
@@ -162,7 +162,7 @@ class ChecksumFiles:
         """Writes ``state``. A failure only makes the next start drop all checksums."""
         state = {
             "generation": self._former_generation, "own": self.generation, "durable": self.durable,
-            "boot": self._boot_id, "config": self._config_identity(), "next": self._next, "run": self.run,
+            "boot": self._boot_id, "config": self._config_identity(), "next": self._next,
         }  # fmt: skip
         temporary = f"{self._state_path}.tmp"
 
@@ -217,6 +217,11 @@ class ChecksumFiles:
             found = self._load(former, key, epoch, self._former_generation)
         return found
 
+    def decode(self, key: ShardKey, epoch: int | None, record: bytes | None) -> array[int] | None:
+        """See ``StoreOptions.saved_checksums``."""
+        found = (self.load(key, epoch) if self.in_use else None) or unpack_saved(record, key, self.generation)
+        return None if found is None else found.sums
+
     def _load(self, path: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
         try:
             return _read(path, key, generation)
@@ -224,12 +229,6 @@ class ChecksumFiles:
             if epoch is None:
                 self.unreadable.add(key)
             return None
-
-    def lacks(self, key: ShardKey) -> bool:
-        """Whether the live shard has no file, and none that a power loss could bring back."""
-        if self._unflushed or self._flushing.locked() or self._former.path(key, None) is not None:
-            return False
-        return not os.access(self._path(key, None), os.F_OK)
 
     def save(self, key: ShardKey, what: Saved, epoch: int | None = None) -> bool:
         """Writes the file, and returns whether that has worked. On a nearly full disk, it does not."""
@@ -374,12 +373,12 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
             state = json.load(file)
     except (OSError, ValueError, RecursionError):
         return None
-    known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list, "run": int}
+    known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list}
     if isinstance(state, dict):
-        state = {"next": [], "own": 0, "run": 0, **state}
+        state = {"next": [], "own": 0, **state}
     if not isinstance(state, dict) or any(not isinstance(state.get(name), kind) for name, kind in known.items()):
         return None
-    numbers = (state["generation"], state["own"], state["run"], *state["config"], *state["next"])
+    numbers = (state["generation"], state["own"], *state["config"], *state["next"])
     return state if all(isinstance(number, int) and 0 <= number < 1 << 64 for number in numbers) else None
 
 

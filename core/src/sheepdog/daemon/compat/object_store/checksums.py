@@ -7,7 +7,7 @@ verifies the old content first, so that a corrupt block cannot become valid.
 
 On disk (``saved_sums``), the sums of a shard exist only while it is idle, which the code calls *resting*. They are
 removed before its first change, and ``upkeep`` saves them after one or two of its periods without a change. After a
-crash, the shards that were not idle have no sums, unless ``recent_sums`` has kept them. The scrub compares those with
+crash, the shards that were not idle have no sums. The scrub compares those with
 the other replicas before it trusts them (``repair``). The removal is durable before the change begins, because the page
 cache may reach the disk at any moment, and a power loss must not leave old sums with new data. ``ready`` says whether a
 change would have to wait for that.
@@ -23,56 +23,43 @@ This module changes shards. ``checked_reads`` reads them, and ``sum_table`` hold
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence, Set
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
-from struct import Struct
 
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
-from sheepdog.contracts.store_interfaces import BlockSharing, NewShard, OrderedCommits, ShardBatches
+from sheepdog.contracts.store_interfaces import BlockSharing, OrderedCommits
+from sheepdog.daemon.compat.object_store.checked_reads import MEMORY_BYTES_MAX, CheckedReads
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
+from sheepdog.daemon.compat.object_store.known_sums import KnownSums
+from sheepdog.daemon.compat.object_store.summed_incoming import SummedIncoming
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
     MASK,
     block_count,
     sum_of,
-    summary_of,
     sums_of,
     sums_of_new,
     touched_blocks,
 )
-from sheepdog.daemon.storage.checked_reads import MEMORY_BYTES_MAX, CheckedReads
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
-from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.recent_sums import RecentSums
-from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import ObjectNotFound, StoreDeviceError, StoreError
 from sheepdog.toolkit.filestore.open_files import Look, native
 
 _NOTHING = memoryview(b"")
-_SUM = Struct("I")
 REPLACED_MAX = 1024  # exchanges whose rollback restores the checksums too; 1 KiB for each MiB of a shard
 
 
 class Checksums(CheckedReads):
     """Passes changes on to the engine, and keeps the checksums of their blocks up to date."""
 
-    def __init__(
-        self,
-        engine: ObjectStore,
-        files: ChecksumFiles,
-        *,
-        memory_bytes_max: int = MEMORY_BYTES_MAX,
-        recent: RecentSums | None = None,
-    ) -> None:
-        """:param recent: keeps the checksums of busy shards across a crash, if the engine has ``OrderedCommits``."""
+    def __init__(self, engine: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         super().__init__(engine, files, memory_bytes_max=memory_bytes_max)
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
         self._replaced: dict[ShardKey, tuple[int, array[int] | None]] = {}  # ``Staged.old`` and its sums, oldest first
-        self._recent = recent
 
     def use(self, engine: ObjectStore) -> None:
         if isinstance(engine, BlockSharing):
@@ -87,59 +74,17 @@ class Checksums(CheckedReads):
         found = (self._states.get(key) if epoch is None else None) or self._files.load(key, epoch)
         return None if found is None else found.sums
 
-    # ---- across a crash
-
-    def _renewed(self, key: ShardKey, state: KnownSums) -> None:
-        recent = self._recent
-        if recent is None or self._commits is None:
-            return
-        recent.begin()
-        if not recent.active:
-            return
-        if (serial := self._serial(key)) is None:
-            recent.forget(key)
-        else:
-            recent.version(key, serial, state.size, state.sums)
-
     def _serial(self, key: ShardKey) -> int | None:
         """``None`` also if the engine cannot tell."""
         with suppress(StoreError):
             return None if self._commits is None else self._commits.serial(key)
         return None
 
-    def _announce(self, key: ShardKey, first: int, sums: array[int]) -> None:
-        """Logs the checksums that these blocks are about to get."""
-        if self._recent is not None and self._recent.active:
-            self._recent.change(key, first, sums.tobytes())
-
-    def _failed(self, key: ShardKey, state: KnownSums, offset: int, length: int) -> None:
+    @staticmethod
+    def _failed(state: KnownSums, offset: int, length: int) -> None:
         """Makes the checksums of the range unknown after a failed write, which may have changed a part of it."""
         if state.sums is not None and (blocks := touched_blocks(offset, length, len(state.sums))):
-            state.sums[blocks.start : blocks.stop] = unknown = array("I", bytes(4 * len(blocks)))
-            self._announce(key, blocks.start, unknown)
-
-    def _forget_recent(self, key: ShardKey) -> None:
-        if self._recent is not None and self._recent.active:
-            self._recent.forget(key)
-
-    def adopt(self, key: ShardKey, size: int, sums: array[int]) -> None:
-        """Sets the shard's checksums at startup, and drops the saved ones."""
-        self._files.drop(key)
-        self._table.replace(key, size, sums)
-
-    def save_all(self) -> None:
-        """Saves all adopted checksums, at startup."""
-        self._table.rest_all()
-
-    def doubt(self, key: ShardKey) -> None:
-        self._forget_recent(key)
-        super().doubt(key)
-
-    def accept(self, key: ShardKey, digest: bytes) -> bool:
-        accepted = super().accept(key, digest)
-        if accepted:
-            self._forget_recent(key)
-        return accepted
+            state.sums[blocks.start : blocks.stop] = array("I", bytes(4 * len(blocks)))
 
     @property
     def distrust(self) -> bool:
@@ -163,15 +108,6 @@ class Checksums(CheckedReads):
             return False  # the worker thread that makes the change reports the error
         return state is None or not state.saved
 
-    def prepare_writes(self, keys: Sequence[ShardKey]) -> None:
-        """Makes the shards ``ready`` with one flush for all. No other change of them may be running."""
-        idle = {key: state for key, state in self.prepare_reads(keys).items() if state.period is None}
-        with ExitStack() as changing:
-            for state in idle.values():
-                state.begin_change()
-                changing.callback(state.end_change)
-            self._table.begin(idle)
-
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         state = self._states.get(key)
         if state is None:
@@ -181,16 +117,14 @@ class Checksums(CheckedReads):
             period, now = state.period, self._table.period
             if period is not now:
                 if period is None or self._states.get(key) is not state:
-                    self._table.begin({key: state})
+                    self._table.begin(key, state)
                 else:
                     state.period = now  # not with the lock, which is held while files are written
-                    self._renewed(key, state)
             if durable:
                 self._files.flush()
             length = len(data)
             if length == BLOCK_BYTES and not offset_bytes & INSIDE and offset_bytes + length <= state.size:
                 new = array("I", (xxh3_64_intdigest(data) & MASK or 1,))
-                self._announce(key, offset_bytes >> 12, new)
                 self.engine.write(key, data, offset_bytes=offset_bytes, durable=durable)
                 sums = state.sums
                 if sums is None:
@@ -200,10 +134,8 @@ class Checksums(CheckedReads):
                 self._write_range(key, state, memoryview(data), offset_bytes, durable)
             else:
                 self.engine.write(key, data, offset_bytes=offset_bytes, durable=durable)
-            if durable and self._recent is not None and self._recent.active:
-                self._recent.settled((key,), self._recent.now())
         except BaseException:
-            self._failed(key, state, offset_bytes, len(data))
+            self._failed(state, offset_bytes, len(data))
             raise
         finally:
             state.end_change()
@@ -231,19 +163,15 @@ class Checksums(CheckedReads):
             one = length == BLOCK_BYTES
             new = (xxh3_64_intdigest(data) & MASK or 1) if one else 0
             several = None if one else sums_of(memoryview(data))
-            recent = self._recent
-            if recent is not None and recent.active:
-                recent.change(key, offset >> 12, _SUM.pack(new) if several is None else several.tobytes())
             try:
                 if ticket is None:
                     if not self.engine.try_write(key, data, offset_bytes=offset):
-                        self._announce(key, offset >> 12, sums[offset >> 12 : (offset + length) >> 12])
                         return False
                     state.writing = self._open_file(key, writing=True)
                 elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
                     self.engine.write(key, data, offset_bytes=offset, durable=False)  # which reports any error
             except BaseException:
-                self._failed(key, state, offset, length)
+                self._failed(state, offset, length)
                 raise
             if several is None:
                 sums[offset >> 12] = new
@@ -287,11 +215,10 @@ class Checksums(CheckedReads):
         state = self._table.load(key)
         state.begin_change()
         try:
-            self._table.begin({key: state})
+            self._table.begin(key, state)
             done = change()
             if done:
                 self._table.set_sums(key, state, sums)
-                self._renewed(key, state)
             return done
         finally:
             state.end_change()
@@ -299,8 +226,6 @@ class Checksums(CheckedReads):
     def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
         for staged in exchanges:
             self._files.drop(staged.key)
-            if self._commits is not None and self._commits.serial(staged.key) != staged.new:
-                self.doubt(staged.key)  # ``crash_sums`` has restored the checksums of the content that is replaced now
         if exchanges and self._files.durable:
             self._files.flush()
         return self.engine.finish_exchanges(exchanges, kept)
@@ -330,15 +255,14 @@ class Checksums(CheckedReads):
         begin, length = first << 12, min(last << 12, state.size) - (first << 12)
         state.begin_change()
         try:
-            self._table.begin({key: state})
+            self._table.begin(key, state)
             if durable:
                 self._files.flush()
             zeros = sums_of_new(_NOTHING, 0, length)
-            self._announce(key, first, zeros)
             try:
                 self.engine.discard(key, offset_bytes=begin, length_bytes=length, durable=durable)
             except BaseException:
-                self._failed(key, state, begin, length)
+                self._failed(state, begin, length)
                 raise
             if state.sums is not None:
                 state.sums[first:last] = zeros
@@ -372,7 +296,6 @@ class Checksums(CheckedReads):
                     first, last = max(begin, offset), min(begin + len(old), end)
                     old[first - begin : last - begin] = data[first - offset : last - offset]
                     new[block - first_block] = sum_of(old)
-        self._announce(key, first_block, new)
         self.engine.write(key, data, offset_bytes=offset, durable=durable)
         sums[first_block : last_block + 1] = new
 
@@ -406,62 +329,6 @@ class Checksums(CheckedReads):
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self.engine.receive(key, size_bytes, sparse=sparse)
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
-
-    def create_many(self, engine: ShardBatches, shards: Sequence[NewShard], vouched: Set[ShardKey]) -> None:
-        """Creates shards that are idle from the start. Only those in ``vouched`` get checksums."""
-        keys = [one.key for one in shards]
-        records = {one.key: self._files.record_of(one) for one in shards if one.key in vouched}
-        with self._table.lock:  # a shard that has vanished may have left its checksums
-            self._table.forget_each(keys)
-            self._files.removing(keys)
-        self._files.flush()
-        try:
-            engine.create_many(shards, records)
-        finally:
-            self._table.forget_each(keys)  # a reader may have found no record, and then the shard
-
-    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
-        """As ``OrderedCommits.try_create``."""
-        commits = self._commits
-        return commits is not None and self._try_anew(
-            key, size, sums_of_new(memoryview(data), offset, size), lambda: commits.try_create(key, data, offset, size)
-        )
-
-    def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
-        """As ``OrderedCommits.try_share``, if the source has that size and, unless it is 0, that summary.
-
-        No worker may be changing the source.
-        """
-        commits, state = self._commits, self._states.get(source)
-        if commits is None or state is None or state.size != size:
-            return False
-        sums = None if state.sums is None else state.sums[:]
-        if summary and (sums is None or summary_of(sums) != summary):
-            return False
-        return self._try_anew(key, size, sums, lambda: commits.try_share(key, source))
-
-    def _try_anew(self, key: ShardKey, size: int, sums: array[int] | None, make: Callable[[], bool]) -> bool:
-        """As ``_make_anew``, if the table's lock is free, no saved sums have to go first, and ``make()`` agrees."""
-        if not self._table.lock.acquire(blocking=False):
-            return False
-        try:
-            old = self._states.get(key)
-            new = old is None and self._commits is not None and self._commits.lacks(key)
-            if (old is not None and old.saved) or not self._files.lacks(key, new=new, dropped=old is not None):
-                return False
-            made = False
-            if old is not None:
-                old.begin_change()
-            try:
-                made = make()
-            finally:
-                if made:
-                    self._table.replace(key, size, sums)
-                elif old is not None:
-                    old.end_change()
-            return made
-        finally:
-            self._table.lock.release()
 
     def _make_anew(
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]
@@ -505,15 +372,9 @@ class Checksums(CheckedReads):
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
         self._files.flush()
-        keys, recent = tuple(keys), self._recent
-        moment, complete = 0, []
-        if recent is not None and recent.active:
-            moment = recent.now()  # before the look at ``changes``, so that an earlier change has ended or shows
-            complete = [key for key in keys if (state := self._states.get(key)) is not None and not state.changes & 1]
+        keys = tuple(keys)
         try:
             self.engine.sync(keys)
-            if recent is not None and recent.active:
-                recent.settled(complete, moment)
         except StoreDeviceError:
             self._table.keep((key, state) for key in keys if (state := self._states.get(key)) is not None)
             raise
@@ -595,8 +456,6 @@ class Checksums(CheckedReads):
         try:
             self._table.rest_idle()
             self.engine.upkeep()
-            if self._recent is not None:
-                self._recent.turn()
             self._files.migrate(self._table.lock)
         finally:
             self._table.period = object()
@@ -605,5 +464,3 @@ class Checksums(CheckedReads):
         self._closed.set()
         self._table.rest_all()
         self.engine.close()
-        if self._recent is not None:
-            self._recent.close()

@@ -7,15 +7,13 @@ both at any moment. ``migrate`` moves the files into the engine in the backgroun
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import islice
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import ChecksumRecords, NewShard
-from sheepdog.daemon.storage.block_sums import INSIDE, add_piece, sums_of_new
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved, pack_saved, unpack_saved
+from sheepdog.contracts.store_interfaces import ChecksumRecords
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved, pack_saved, unpack_saved
 from sheepdog.errors import ObjectNotFound, StoreError
 
 MIGRATED_MAX = 8192  # files in one call, which takes a second or two
@@ -27,8 +25,6 @@ class SavedSums:
     def __init__(self, files: ChecksumFiles) -> None:
         self._files = files
         self._engine: ChecksumRecords | None = None
-        self._drops = self._flushed = 0
-        self._counting = threading.Lock()
         self._unvisited: Iterator[tuple[ShardKey, int | None]] = iter(())
         self.durable, self.started_ns = files.durable, files.started_ns
         self.renew, self.drop_stale = files.renew, files.drop_stale
@@ -49,22 +45,6 @@ class SavedSums:
         if found is None and self._engine is not None:
             return unpack_saved(self._engine.load_checksums(key, epoch), key, self._files.generation)
         return found
-
-    def intact(self, keys: Sequence[ShardKey]) -> dict[ShardKey, Saved]:
-        """The checksums of those live shards whose records in the engine are valid without a further check."""
-        records = {} if self._engine is None or self._has_files else self._engine.load_many_checksums(keys)
-        found = ((key, unpack_saved(record, key, self._files.generation)) for key, record in records.items())
-        return {key: saved for key, saved in found if saved is not None and not saved.modified_ns}
-
-    def lacks(self, key: ShardKey, *, new: bool, dropped: bool) -> bool:
-        """Whether the live shard certainly has nothing saved, also after a power loss. Never waits.
-
-        :param new: the engine has no such shard.
-        :param dropped: nothing was saved since its last drop.
-        """
-        if self._engine is not None and not (new or (dropped and self._drops == self._flushed)):
-            return False
-        return not self._has_files or self._files.lacks(key)
 
     def save(self, key: ShardKey, what: Saved, epoch: int | None = None, *, is_stale: bool = False) -> bool:
         """:param epoch: the live shard is about to become the stale version of this epoch, or ``is_stale`` by now."""
@@ -89,30 +69,11 @@ class SavedSums:
     def _record(self, key: ShardKey, what: Saved) -> bytes:
         return pack_saved(what, key, self._files.generation)
 
-    def record_of(self, shard: NewShard) -> bytes:
-        """The record that the engine has of a shard with this content."""
-        key, size, pieces = shard
-        end = max((offset + len(data) + INSIDE & ~INSIDE for offset, data in pieces), default=0)
-        sums = sums_of_new(memoryview(b""), 0, min(end, size))  # a record leaves out the last zeros
-        for offset, data in pieces:
-            add_piece(sums, data, offset, size)
-        return self._record(key, Saved(size, sums))
-
     def drop(self, key: ShardKey, epoch: int | None = None) -> None:
         if self._has_files:
             self._files.drop(key, epoch)
         if self._engine is not None:
             self._engine.drop_checksums(key, epoch)
-            with self._counting:
-                self._drops += 1
-
-    def drop_all(self, keys: Sequence[ShardKey]) -> None:
-        """As ``drop`` for live shards, with one transaction if the engine can."""
-        self.removing(keys)
-        if self._engine is not None:
-            self._engine.drop_many_checksums(keys)
-            with self._counting:
-                self._drops += 1
 
     def removing(self, keys: Iterable[ShardKey]) -> None:
         """Drops the files of live shards that are about to be removed. The engine removes their records itself."""
@@ -126,9 +87,7 @@ class SavedSums:
     def flush(self) -> None:
         self._files.flush()
         if self._engine is not None:
-            drops = self._drops
             self._engine.flush_checksums()
-            self._flushed = drops  # a thread that comes late can only lower it
 
     def migrate(self, lock: AbstractContextManager[object]) -> None:
         """Moves some files into the engine. One call may run at a time.

@@ -1,0 +1,54 @@
+"""Runs the background work of the local store: its regular upkeep, and the steps that it asks for in between."""
+
+from __future__ import annotations
+
+import logging
+
+import anyio
+
+from sheepdog.contracts.services import Executor
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.errors import SheepdogError, StoreDamaged, StoreDeviceError
+
+logger = logging.getLogger(__name__)
+
+UPKEEP_S = 30.0
+
+
+class Upkeep:
+    """All methods are called on the event loop."""
+
+    def __init__(self, shards: Shards, executor: Executor) -> None:
+        self._shards = shards
+        self._executor = executor
+        self._reclaiming = False
+        self._crowded = anyio.Event()
+
+    def tick(self) -> None:
+        """Starts the next step if the store wants one. A timer calls this, so the disks rest between steps."""
+        store = self._shards.store
+        if store.checksums is not None and store.checksums.crowded:
+            self._crowded.set()
+        if store.commits is not None and not self._reclaiming and store.commits.reclaim_wanted:
+            self._reclaiming = True
+            self._shards.submit(store.commits.reclaim, self._reclaimed)
+
+    def _reclaimed(self, *_: object) -> None:
+        self._reclaiming = False
+
+    async def run(self) -> None:
+        """Runs the upkeep until cancelled."""
+        due = anyio.current_time() + UPKEEP_S
+        while True:
+            with anyio.CancelScope(deadline=due):
+                await self._crowded.wait()
+            store, early = self._shards.store, anyio.current_time() < due and self._crowded.is_set()
+            try:
+                await self._executor.run(store.checksums.relieve if early and store.checksums else store.upkeep)
+            except StoreDamaged:
+                self._shards.damaged()
+            except SheepdogError as error:
+                if isinstance(error, StoreDeviceError) and error.path is not None:
+                    self._shards.disk_failed(error)
+                logger.warning("checksums cannot be written: %s", error)
+            self._crowded, due = anyio.Event(), due if early else anyio.current_time() + UPKEEP_S

@@ -1,0 +1,341 @@
+"""Opens the files of one disk, restores from its log what a crash has left, and closes them.
+
+While a node uses the disk, the index has a format number that release 1.3 refuses, because that release would ignore
+the log. A clean stop empties the log and restores the number. It also writes the count of commits into an attribute of
+the disk, which release 1.3 erases. If the count does not fit at the next start, another program may have changed blocks
+without their checksums, and the node discards the side files.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from array import array
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from sheepdog.api import (
+    ConfigError,
+    Disk,
+    Reserve,
+    StoreDamaged,
+    StoreError,
+    StoreFull,
+    check_access,
+    file_io,
+    inaccessible,
+    is_full,
+    is_inaccessible,
+)
+from sheepdog_store_packs import importing, log_format, replay, salvage
+from sheepdog_store_packs.alarm import Alarm
+from sheepdog_store_packs.blocks import Blocks
+from sheepdog_store_packs.changes import Batch, BlockChange, Kind
+from sheepdog_store_packs.commits import LoggedDisk
+from sheepdog_store_packs.constants import DIRECTORY_MODE, PACKS, block_count
+from sheepdog_store_packs.files import PackFiles
+from sheepdog_store_packs.importing import SavedChecksums, SavedRecords
+from sheepdog_store_packs.index import FILE, Index
+from sheepdog_store_packs.layout import Layout, runs_of
+from sheepdog_store_packs.log import WriteLog, boot_id
+from sheepdog_store_packs.log_format import Header, LogContent, Record
+from sheepdog_store_packs.records import FORMAT, FORMAT_IN_USE
+
+logger = logging.getLogger(__name__)
+
+HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
+IN_USE = b"in use"  # its value while the log may have records
+OWN_FILES = re.compile(r"[0-9a-f]{8}\.(pack|sums)|(index|sums)\.db(-wal)?|(sums|log)\.end|log", re.ASCII)
+
+
+def has_packs(disk: Disk) -> bool:
+    return os.path.isdir(os.path.join(disk.path, PACKS))
+
+
+def attribute_of(path: str) -> bytes | None:
+    """The value of ``HAD_PACKS``; ``None`` if the disk has not had packs."""
+    with suppress(OSError):
+        return os.getxattr(path, HAD_PACKS)
+    return None
+
+
+def forget_packs(path: str) -> None:
+    """Removes the attribute ``HAD_PACKS`` from a disk that was emptied on purpose."""
+    with suppress(OSError):
+        os.removexattr(path, HAD_PACKS)
+
+
+def _check_access(directory: str) -> None:
+    """:raises ConfigError: access to a file is denied, which the node would otherwise mistake for damage."""
+    check_access([directory], os.O_RDONLY)
+    with suppress(OSError):
+        names = [name for name in sorted(os.listdir(directory)) if OWN_FILES.fullmatch(name)]
+        check_access(os.path.join(directory, name) for name in names)
+
+
+def examine_log(directory: str, index_format: int, commits: int) -> tuple[LogContent, bool]:
+    """What the next start has to replay, and whether the side files are valid. Changes nothing.
+
+    :raises OSError: as ``read_log``.
+    """
+    attribute, left = attribute_of(os.path.dirname(directory)), log_format.read_log(directory)
+    if index_format != FORMAT_IN_USE and not (attribute == IN_USE and left.records):
+        return LogContent(None if left.records else left.header), attribute == b"%d" % commits
+    if left.header is not None and left.header.boot not in (b"", boot_id()):
+        return LogContent(), False  # the machine went down while the node ran without flushing
+    if left.header is not None and left.header.commits > commits and not left.damage:
+        return left._replace(damage=f"{directory}/{FILE} is older than the log"), True
+    return left, True
+
+
+class OpenedDisk(LoggedDisk):
+    """The part of ``PackDisk`` that opens and closes it."""
+
+    def __init__(self, disk: Disk, *, durable: bool, direct: bool, saved_checksums: SavedChecksums | None) -> None:
+        """Opens or creates the packs of the disk. Damage leaves the alarm raised.
+
+        :raises StoreError: the disk cannot be used.
+        :raises ConfigError: a file is inaccessible, the index has a newer format, or there is no space to start.
+        """
+        super().__init__(disk, durable=durable)
+        self._direct = direct
+        self._saved_checksums = saved_checksums
+        self._boot = b"" if durable else boot_id()
+        self.saved: SavedRecords | None = None
+        """The checksums of an earlier release, until they are imported."""
+        self.unmarked: set[int] = set()
+        """As in ``ChecksummedStore``."""
+        disk.check()
+        _check_access(self.directory)
+        try:
+            self._open(verify=False)
+        except StoreDamaged:
+            self.alarm = Alarm()
+            self._open(verify=True)
+        self.index.reserve.fill()
+
+    def _open(self, *, verify: bool) -> None:
+        disk, directory = self.disk, self.directory
+        try:
+            os.makedirs(directory, DIRECTORY_MODE, exist_ok=True)
+            prepare = partial(salvage.prepare, directory, expected=attribute_of(disk.path) is not None, verify=verify)
+            self.verified = Reserve(directory).use(prepare)
+            """The whole index has been verified since the start."""
+            file_io.sync_directory(directory)
+            file_io.sync_directory(disk.path)
+        except OSError as error:
+            if is_full(error) and os.path.exists(path := os.path.join(directory, FILE)):
+                raise ConfigError(f"no space to rewrite {path}; free as much space as that file takes") from error
+            if is_inaccessible(error) and not is_full(error) and os.path.exists(os.path.join(directory, FILE)):
+                raise inaccessible(error, error.filename or directory) from error
+            raise disk.trouble(error, f"opening {directory}") from error
+        self.index = Index(disk, directory, self.alarm, durable=self.durable)
+        try:
+            self._load()
+        except BaseException as error:
+            has_shards = isinstance(error, StoreFull) and not self.index.is_empty()
+            self.index.close()
+            if has_shards:
+                raise ConfigError(f"{error}; free at least 1 MiB there") from error
+            raise
+
+    def _load(self) -> None:
+        """Reads the state of the disk from its index and its log."""
+        self._reset()
+        self.table.clear()
+        self._state = state = self.index.state()
+        self.frozen = self.index.frozen()
+        """The families whose blocks must not be freed, because the index has lost rows of them."""
+        try:
+            left, has_checksums = examine_log(self.directory, self.index.format(), state.commits)
+            if left.damage:
+                logger.error("%s; the node replays only the data that is left, and other hosts repair it", left.damage)
+                salvage.keep_log(self.directory, left.damage, [f"{self.directory}/{log_format.FILE}"])
+            rows = self._restore_rows(Batch() if left.damage else replay.rows_of(left.records))
+            self._open_checksums(left.header, valid=has_checksums)
+            self._restore_blocks(left.records, rows, frees=not left.damage)
+            self._open_log(left)
+        except OSError as error:
+            raise self.disk.trouble(error, f"opening {self.directory}") from error
+        if left.records:
+            logger.info("journal: replayed %d records of %s", len(left.records), self.log.path)
+        with suppress(StoreDamaged), self.without_appends():
+            self._apply()
+            if left.header is not None and left.header.boot and left.records and self.durable:
+                self.forget_checksums()  # the previous process has flushed neither them nor the data
+            elif left.damage:
+                self.checkpoint()
+
+    def _restore_rows(self, rows: Batch) -> Batch:
+        """Opens the packs, and makes the logged rows pending. Returns them as they were given."""
+        index, pending = self.index, self.pending
+        known, end = index.packs(), max(rows.end, self._state.end)
+        self.files = files = PackFiles(
+            self.disk, self.directory, self.alarm, self._state._replace(end=end), known, direct=self._direct
+        )
+        self.blocks = Blocks(files)
+        self._lengths = {pack: one.length for pack, one in known.items()}
+        used = {at >> 32 for at, slot in rows.slots.items() if slot is not None}
+        used |= set(filter(index.pack_in_use, {*rows.packs, *(at >> 32 for at in rows.slots)} - used))
+        slots = {at: slot for at, slot in rows.slots.items() if at >> 32 in used}
+        lengths = {pack: length for pack, length in rows.packs.items() if pack in used}
+        pending.logged = Batch(dict(rows.shards), slots, dict(rows.due), lengths, end)
+        pending.shards = {name: None if row is None else Layout.of(row) for name, row in rows.shards.items()}
+        pending.slots = dict(slots)
+        self._remove_if_empty(set(known))
+        files.check()
+        for pack, length in sorted(lengths.items()):
+            files.restore(pack, length)
+        files.remove_uncommitted(self._state, end)
+        return rows
+
+    def _open_checksums(self, header: Header | None, *, valid: bool) -> None:
+        side, packs, has_shards = self.files.side, self.files.packs, not self.index.is_empty()
+        side.remove_all([pack for pack in side.numbers() if not (valid and os.path.lexists(self.files.path(pack)))])
+        complete = side.check(packs)
+        self._unknown = not complete or (bool(packs) and (header is None or header.unknown))
+        self._doubts = self.doubts
+        self._close_saved()
+        if not valid and has_shards:
+            logger.info("%s: taking over the checksums of the former release in the background", self.disk.path)
+            importing.remove_unless_current(self.directory)
+        if (header is not None and header.importing and not side.losses) if valid else has_shards:
+            self.saved = Reserve(self.directory).use(lambda: SavedRecords(self.directory, self._saved_checksums))
+        else:
+            importing.remove_database(self.directory)
+
+    def _restore_blocks(self, records: Sequence[Record], rows: Batch, *, frees: bool) -> None:
+        files, blocks = self.files, self.blocks
+        outcome, holes = replay.blocks_of(records, rows, self._stored), list[tuple[int, int]]()
+        for at, slot in outcome.slots.items():
+            if not files.has_slot(at):
+                continue
+            holes += ((at + (first << 12), end - first << 12) for first, end in runs_of(slot.punched))
+            blocks.set_sums(at, slot.sums.items(), len(slot.sums))
+            blocks.note(array("I", slot.sums.values()))
+            for block, data in sorted(slot.data.items()):
+                sums = array("I", (slot.sums[block],))
+                self._unapplied.append(BlockChange(Kind.DATA, 0, at, block, len(data), sums, data, held=True))
+                blocks.add(self._unapplied[-1])
+        for at, length in (*outcome.freed.items(), *holes) if frees else ():
+            if files.has_slot(at):
+                with suppress(StoreFull):
+                    files.punch(at, length)
+        if self.durable:  # a killed process may have left their data in the page cache
+            with suppress(StoreDamaged):
+                files.flush({intent.slot >> 32 for intent in outcome.interrupted})
+        self.unmarked = replay.unmarked(records) | {intent.oid for intent in outcome.interrupted}
+
+    def _stored(self, address: int, length: int) -> tuple[memoryview, array[int]]:
+        content = memoryview(bytearray(length))
+        if self.files.has_slot(address):
+            with suppress(StoreDamaged):
+                self.files.read(address, content)
+        sums = self.files.side.read(address, block_count(length), wait=True)
+        assert sums is not None, "a read that waits has a result"
+        return content, sums
+
+    def _open_log(self, left: LogContent) -> None:
+        if left.header is not None and left.records and not left.damage:
+            self.log = WriteLog(self.directory, self._header(left.header), left)
+            self._applied = self.log.beginning
+        else:
+            self._create_log(None if left.damage else left.header)
+        self._set_attribute(IN_USE)
+        self.index.set_format(FORMAT_IN_USE)
+
+    def _create_log(self, former: Header | None) -> None:
+        """:param former: the header of the present log, if that is intact and empty."""
+        self.log = WriteLog(self.directory, self._header(former or Header.new()), None)
+        self._applied = self.log.position
+
+    def _set_attribute(self, value: bytes) -> None:
+        with suppress(OSError):
+            os.setxattr(self.disk.path, HAD_PACKS, value)
+            file_io.sync_directory(self.disk.path)
+
+    def _header(self, former: Header) -> Header:
+        return former._replace(
+            commits=self._state.commits if self.durable else 0,
+            unknown=self.may_lack_checksums,
+            importing=self.saved is not None,
+            boot=self._boot,
+        )
+
+    def renew_log(self) -> None:
+        """Begins a new log if its files are gone, or if there is space for a larger one now."""
+        try:
+            if self.log.needs_renewal:
+                with self._appending, self._checkpointing:
+                    self.checkpoint()
+                    if self.log.is_empty:
+                        self._create_log(self.log.header)
+        except OSError as error:
+            raise self._log_trouble(error) from error
+
+    # ---- unknown checksums
+
+    @property
+    def doubts(self) -> int:
+        """Grows whenever a checksum becomes unknown."""
+        return self.blocks.doubts + self.files.side.losses
+
+    @property
+    def may_lack_checksums(self) -> bool:
+        return self._unknown or self.doubts != self._doubts
+
+    def confirm_checksums(self, doubts: int) -> None:
+        """Records that all shards had checksums when ``doubts`` had this value."""
+        self._unknown, self._doubts = False, doubts
+
+    def forget_checksums(self) -> None:
+        """Makes all checksums unknown. No other thread may be using the disk."""
+        self.seal()
+        self.files.flush(list(self.files.packs))
+        self._unknown = True
+        self.end_import()
+        self.checkpoint()
+        self.files.side.remove_all(self.files.side.numbers())
+
+    def end_import(self) -> None:
+        """Makes the imported checksums durable, and removes the saved ones."""
+        if self.saved is not None:
+            self.files.side.flush()
+            self._close_saved()
+            try:
+                importing.remove_database(self.directory)
+            except OSError as error:
+                raise self.disk.trouble(error, f"removing {importing.FILE}") from error
+
+    def _close_saved(self) -> None:
+        saved, self.saved = self.saved, None
+        if saved is not None:
+            saved.close()
+
+    # ---- the end
+
+    def finish(self) -> None:
+        """Empties the log at a clean stop, after which release 1.3 can use the disk too."""
+        with self.without_commits():
+            self.index.check_files()  # the open connections may have the last copy of a deleted index
+        with self._appending:
+            self.seal()
+            if not self.log.is_empty:
+                raise StoreError(f"{self.log.path} keeps writes for which the disk has no space")
+            self._set_attribute(b"%d" % self._state.commits)
+            self.index.set_format(FORMAT)
+            self._closed = True
+            with suppress(OSError):
+                self.log.shrink()
+
+    def close(self) -> None:
+        """Closes the disk, and drops the changes that are not logged."""
+        self._closed = True
+        with self._appending, self._checkpointing, self._committing:
+            self.files.close()
+            self.index.close()
+            self.log.close()
+            if self.saved is not None:
+                self.saved.close()
