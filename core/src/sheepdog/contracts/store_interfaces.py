@@ -239,10 +239,12 @@ class SelfChecking(ObjectStore):
 
 
 class OrderedCommits(BlockSharing, SelfChecking):
-    """A store whose new shards the write log can make durable, so that a creation needs no flush of its own.
+    """A store whose new shards can share a group commit, so that a creation needs no flush of its own.
 
     The store promises two things. A creation is atomic across a power loss even if it is not durable. The creations
     and removals of shards that share blocks become durable in the order in which they were made.
+
+    Since API 1.4, core calls ``try_create`` and ``try_share`` only on a ``ChecksummedStore``.
     """
 
     @abstractmethod

@@ -68,7 +68,7 @@ class Identity:
         self.disk_lost = False
         """A disk of the previous run is gone, and its objects with it."""
         self.disk_outdated = False
-        """The operator has accepted a disk that may contain old versions."""
+        """A disk may contain old versions: the operator has accepted an old copy, or a write log was damaged."""
 
     def save(self, record: HostRecord) -> None:
         """Stores ``record`` durably. If its generation is new, every disk gets a new generation too.

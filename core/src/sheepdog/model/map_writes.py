@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 KEEP = 0xFFFFFFFF
 """The placeholder for an entry that stays unchanged. It cannot be an owner, which has only 27 bits."""
 SPAN_ENTRIES = 4096
-"""The most entries in a write with gaps. Its 16 KiB are the most that the small-write log takes."""
+"""The most entries in a write with gaps. Its 16 KiB are few enough for any write log to take them."""
 
 _NOT_FULL = bytes(byte != 0xFF for byte in range(256))
 

@@ -39,7 +39,7 @@ PENDING_MANY = 1024  # with this many changed layouts, a commit starts in the ba
 PENDING_MAX = 4096  # with more, every change waits for a commit
 UNSAVED_MANY = 1 << 17  # with this many checksums in memory, a checkpoint starts; with four times as many, appends wait
 UNMARKED_MAX = 128  # changes whose objects the next start marks (``ChecksummedStore.cover_marks``)
-UNLOGGED_SHARE = 8  # changes that nobody has synced may take this fraction of the log's size
+UNLOGGED_SHARE = 8  # changes that no caller has synced may take this fraction of the log's size
 HALF_FULL, NEARLY_FULL = 0.5, 0.75
 
 

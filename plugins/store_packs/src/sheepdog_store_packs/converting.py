@@ -45,7 +45,7 @@ class ConvertingStore(PackedStore):
     """Answers each call from the packs, or else from the files."""
 
     def __init__(self, files: FileStore, options: StoreOptions) -> None:
-        """Takes over ``files``, which goes on to own the disks."""
+        """Takes over ``files``, which continues to own the disks."""
         super().__init__(files.disk_set, options, files.remove_disk)
         self._unchecked = files
         self._files = files if options.checksummed is None else options.checksummed(files)

@@ -9,9 +9,8 @@ A pass keeps to a rate, waits for a limited time while requests are in flight, a
 position (``notes``), so that a restarted node resumes there.
 
 After a crash, shards may lack checksums: in packs those with a torn write, and in object files all that had just
-changed. If that happens to all replica
-nodes, no replica is verified, and one that gets corrupted counts as much as any other. So a node compares these shards
-soon after its start, and does not leave them to the next pass (``_catch_up``).
+changed. If that happens to all replica nodes, no replica is verified, and one that gets corrupted counts as much as any
+other. So a node compares these shards soon after its start, and does not leave them to the next pass (``_catch_up``).
 """
 
 from __future__ import annotations

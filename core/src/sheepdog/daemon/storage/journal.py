@@ -1,6 +1,6 @@
 """The write journal (``-j``), which makes all waiting small writes durable with one sequential write.
 
-``write_log`` uses the journal for the local store. Every change is applied to the page cache and appended to the
+The logs of the local store build on it (``write_log``). Every change is applied in memory and appended to the
 journal, and is durable when its entry is. The first thread that commits writes the entries of all concurrent changes
 with one ``O_DSYNC`` write (group commit). When one of the two files is full, the other takes over, and a *cleaner*
 thread flushes the shards that the full one names, and then empties it. A writer that needs that file sooner waits.
@@ -9,7 +9,7 @@ The entries of one shard are in the order of its changes, because a shard has on
 applied first, and journaled then. A creation is journaled first, because a new file whose name survives a power loss
 without its data would look like an object. The journal file with that entry is not emptied until the shard is created.
 
-A change of an erasure-coded shard that may have to be rolled back (``write_strips``) is journaled first, together with
+A change of an erasure-coded shard that may have to be rolled back is journaled first, together with
 its undo record. One write makes both durable before the shard is touched. When the other file takes over, it begins
 with all undo state that is still needed (``strip_memory``). Without ``-j``, ``small_writes`` logs these changes.
 

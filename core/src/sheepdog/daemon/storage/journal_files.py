@@ -46,7 +46,7 @@ FILE_MODE = 0o644
 VECTOR_MAX = 1024  # buffers of one writev, IOV_MAX
 ZEROS = bytes(1 << 20)
 AHEAD_BYTES = len(ZEROS)
-TAIL_ENTRIES = 128  # at the end of the small-write log, which stand in for their objects' marks
+TAIL_ENTRIES = 128  # at the end of the small-write log, which may stand in for their objects' marks
 HEADER_PART_BYTES = 572  # the beginning of an inode, up to the field with its block size
 
 

@@ -238,7 +238,7 @@ class LocalStore(ObjectStore):
     def drains_disks(self) -> bool:
         return self.engine.drains_disks
 
-    # Changes go through the write log.
+    # Changes go through the log of the base directory.
     create = _by("_logged", ObjectStore.create)
     receive = _by("_logged", ObjectStore.receive)
     write = _by("_logged", ObjectStore.write)
@@ -253,7 +253,7 @@ class LocalStore(ObjectStore):
     sync = _by("_logged", ObjectStore.sync)
     close = _by("_logged", ObjectStore.close)
 
-    # Reads, and changes that the log need not know, go through the checksums.
+    # Reads, and changes that the log need not know, go through core's checksums, if the engine has them added.
     read_into = _by("checked", ObjectStore.read_into)
     try_read_into = _by("checked", ObjectStore.try_read_into)
     read_stale_into = _by("checked", ObjectStore.read_stale_into)

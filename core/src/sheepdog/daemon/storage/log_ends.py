@@ -1,4 +1,4 @@
-"""Records how far the two files of a write log must reach, so that a thin node notices when the log is damaged.
+"""Records how far the two files of a journal or small-write log must reach, so that a thin node notices damage.
 
 Without this record, a log that was deleted, cut short or replaced by an older copy looks like one that the node never
 wrote further, and a wrong bit looks like a torn write. The record follows each append without a flush. A power loss can

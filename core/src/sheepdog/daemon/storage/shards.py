@@ -1,9 +1,9 @@
 """The local store as the data path sees it, with callbacks, ordered changes for each shard, and group commit.
 
-Work that the page cache can answer runs inline on the event loop: all but the largest reads that ``try_read_into``
+Work that needs no wait for a disk runs inline on the event loop: all but the largest reads that ``try_read_into``
 answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads. A shard that a worker is changing
-has a queue in ``_lanes``, where later changes wait in order, so the store sees one writer for each shard. A durable
-write goes to the page cache at once, and then shares a flush with all that arrive in time (``group_commits``).
+has a queue, where later changes wait in order, so the store sees one writer for each shard. A small durable write
+takes effect in memory at once, and then shares a flush with all that arrive in time (``group_commits``).
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Shards:
         :param direct: the store bypasses the page cache, so no write to a data object may run inline.
         :param device_failed: is called for each disk error, and returns whether a disk is left for a retry.
         :param before_flush: flushes what must be durable before the data is.
-        :param before_log: as ``before_flush``, without the marks for which the small-write log stands in.
+        :param before_log: as ``before_flush``, without the marks for which a write log stands in.
         """
         self.before_flush = before_flush
         self.before_log = before_log

@@ -90,7 +90,7 @@ class StripLog:
         """Whether one append to this log makes the changes of many shards durable."""
         return False
 
-    # ---- changes past the log
+    # ---- changes that bypass the log
 
     def _logs(self, key: ShardKey) -> bool:
         """Whether an entry can be all that makes a change of this shard durable."""

@@ -1,6 +1,7 @@
 """Stores the checksums of shards on disk, in one small file for each shard in ``sums/`` of the base directory.
 
-A store with ``ChecksumRecords`` keeps the content of these files itself (``saved_sums``).
+A store with ``ChecksumRecords`` keeps the content of these files itself (``saved_sums``). A ``ChecksummedStore``
+only imports them (``decode``).
 
 A file exists only while its shard is idle. It is removed before the first change of the shard, and written again after
 some time without a change, so a killed process leaves either the right checksums or none. Each file has a checksum of

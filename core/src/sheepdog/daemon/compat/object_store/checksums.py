@@ -1,16 +1,15 @@
-"""Keeps a checksum for every 4 KiB block of the local store, with any engine.
+"""Keeps a checksum for every 4 KiB block of the local store, for an engine without checksums of its own.
 
 The checksums are stored apart from the objects. In memory, each shard in use has an array of 32-bit sums (the low half
 of XXH3-64), in which 0 means "unknown". A write updates the sums of its blocks from its own data, so it reads nothing
 back and writes nothing more. It costs only the hash, a quarter of a microsecond for 4 KiB. A write to a part of a block
 verifies the old content first, so that a corrupt block cannot become valid.
 
-On disk (``saved_sums``), the sums of a shard exist only while it is idle, which the code calls *resting*. They are
-removed before its first change, and ``upkeep`` saves them after one or two of its periods without a change. After a
-crash, the shards that were not idle have no sums. The scrub compares those with
-the other replicas before it trusts them (``repair``). The removal is durable before the change begins, because the page
-cache may reach the disk at any moment, and a power loss must not leave old sums with new data. ``ready`` says whether a
-change would have to wait for that.
+On disk (``saved_sums``), the sums of a shard exist only while it is idle. They are removed before its first change, and
+``upkeep`` saves them after one or two of its periods without a change. After a crash, the shards that were not idle
+have no sums. The scrub compares those with the other replicas before it trusts them (``repair``). The removal is
+durable before the change begins, because the page cache may reach the disk at any moment, and a power loss must not
+leave old sums with new data. ``ready`` says whether a change would have to wait for that.
 
 An object's file may be edited on purpose while the node is down, by a restore, the original Sheepdog or an
 administrator. So the sums are saved with the file's modification time, and a different time from before the node's

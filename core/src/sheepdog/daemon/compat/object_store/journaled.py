@@ -64,7 +64,7 @@ class JournaledWrites(StripLog):
         return WrappedIncoming(inner, partial(self._received, key, inner))
 
     def _received(self, key: ShardKey, incoming: Incoming, *, durable: bool) -> None:
-        """Flushes a shard that has arrived in chunks instead of logging it, and voids its older entries."""
+        """Flushes a shard that has arrived in chunks instead of logging it, and cancels its older entries."""
         self._journal.drop_strip(key)
         try:
             with self.making((key,)):

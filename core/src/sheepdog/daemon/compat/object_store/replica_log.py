@@ -1,7 +1,7 @@
 """Adds the small changes of replicas to the small-write log, for a store without a log of its own.
 
 A small write is made in the page cache and then logged, and is durable when its entry is. That costs one flush for all
-that are waiting, instead of one for each object. A larger write goes *past* the log, which means that the replica
+that are waiting, instead of one for each object. A larger write bypasses the log, which means that the replica
 itself is flushed. If the log has earlier changes of that replica, an entry cancels their replay after the flush.
 Replicas are not logged with ``-n``, nor if a disk is on another file system than the log.
 
@@ -62,7 +62,7 @@ class SmallWrites(UndoLog):
             self._forget_copy(key)
 
     def _forget_copy(self, key: ShardKey) -> None:
-        """Voids the entries of a replica that has been replaced or removed.
+        """Cancels the entries of a replica that has been replaced or removed.
 
         Not earlier: until then, the log may have the only copy of acknowledged changes.
         """

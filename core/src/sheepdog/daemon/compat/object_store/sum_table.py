@@ -1,7 +1,7 @@
 """Holds the checksums of a store's live shards: in memory while they are in use, and on disk while they are idle.
 
-The names here call an idle shard *resting*. A writer increments ``KnownSums.changes`` before and after a change, and
-calls ``begin`` if the shard may be idle. ``checksums`` describes the design.
+A writer increments ``KnownSums.changes`` before and after a change, and calls ``begin`` if the shard may be idle.
+``checksums`` describes the design.
 """
 
 from __future__ import annotations
