@@ -42,6 +42,8 @@ CHAPTERS = {
         "sheepdog.toolkit.filestore.direct",
         "sheepdog.contracts.stopped_disks",
         "sheepdog.toolkit.filestore.disk",
+        "sheepdog.toolkit.filestore.disk_set",
+        "sheepdog.toolkit.block_sums",
         "sheepdog.toolkit.filestore.open_files",
         "sheepdog.toolkit.net.file_ranges",
         "sheepdog.toolkit.held",

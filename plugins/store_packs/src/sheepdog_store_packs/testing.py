@@ -101,7 +101,7 @@ def packed_shards(disk: Path) -> list[PackedShard]:
     """All versions in the index and the log of a disk. Its sheep may be running."""
     directory = disk / PACKS
     while True:
-        log = log_format.read_log(str(directory))  # first, because its rows go on to the index
+        log = log_format.read_log(str(directory))  # first, because its rows move to the index
         try:
             with _copy_of(directory / index.FILE) as copy, closing(sqlite3.connect(copy)) as connection:
                 connection.execute("PRAGMA synchronous = OFF")
