@@ -14,7 +14,7 @@ from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.recent_sums import RecentSums
+from sheepdog.daemon.storage.manifest import check_lost_writes
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
@@ -27,6 +27,25 @@ THIN = DiskConfig(ctime=1, flags=ClusterFlag.THIN)
 class _Notes(FileNotes):
     def ended(self, *, power):
         """The files stay as they are."""
+
+
+def report_losses(node, stores):
+    """Tells the node what the opening of its store has found, as ``daemon.process`` does."""
+    identity = node.identity
+    if stores.is_outdated:
+        check_lost_writes(node.storedir, accepted=identity.accepted)
+        identity.disk_lost = identity.disk_outdated = True
+    if stores.has_lost:
+        identity.disk_lost = identity.disks_moved = True
+
+
+def abandon(store):
+    """Closes the files without a commit. Returns whether a log has records that the next start replays."""
+    if (journal := store.log._given.made) is not None:
+        journal.close(remove=False)
+    has_records = any(not disk.log.is_empty for disk in store.engine._disks.open)
+    store.engine._disks.close()
+    return has_records or journal is not None
 
 
 class Directories:
@@ -46,7 +65,6 @@ class Directories:
         monkeypatch.setattr(os, "fsync", lambda _: None)  # no power is lost, and flushes would be most of the time
         monkeypatch.setattr(os, "fdatasync", lambda _: None)
         monkeypatch.setattr("sheepdog.daemon.config.JOURNAL_BYTES_MIN", LOG_BYTES)
-        monkeypatch.setattr(opening, "RecentSums", lambda base, *runs: RecentSums(base, *runs, root=str(root)))
         monkeypatch.setattr(opening, "SmallWriteLog", partial(SmallWriteLog, size_bytes=LOG_BYTES))
         monkeypatch.setattr(SimulatedSheep, "start", start_in_directory)
         monkeypatch.setattr(SimulatedSheep, "open_local_store", lambda node: self._open[node.number][0])
@@ -68,15 +86,12 @@ class Directories:
             plugins.make_object_store, node.notes.mark_durably,
         )  # fmt: skip
         self._open[node.number] = stores.first, node.notes
+        report_losses(node, stores)
 
     def _abandon(self, number):
-        """Closes the files without a commit."""
         if number in self._open:
             store, notes = self._open.pop(number)
-            if (journal := store.log._given.made) is not None:
-                journal.close(remove=False)
-            store.engine._disks.close()
-            store.engine.files.close()
+            abandon(store)
             notes.close()
 
     def copy(self, number):

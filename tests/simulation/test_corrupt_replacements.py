@@ -1,5 +1,7 @@
 """Cleanup keeps a stale shard while the shard that replaces it is known to be damaged."""
 
+from pathlib import Path
+
 import pytest
 import trio
 
@@ -7,6 +9,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.errors import StoreDamaged
 from sheepdog.model.ids import data_oid, is_data
+from sheepdog_store_packs.testing import packed_shards
 
 from .managing import MiB, api, write
 from .operations import run
@@ -57,7 +60,10 @@ async def spoil(simulation, stores, *keys):
     """The first block of the live shards goes bad, and the scrub finds that."""
     for store in stores.values():
         for key in filter(store.exists, keys):
-            store.engine.write(key, b"rotten", offset_bytes=0, durable=False)
+            (disk,) = store.engine._disks.open
+            disk.seal()  # the pack has the blocks from now on
+            shards = packed_shards(Path(disk.disk.path))
+            next(one for one in shards if one.live and one.name.key == key).overwrite(b"rotten", 0)
     scrubbers = [node.sheep.scrubber for node in simulation.running()]
     for scrubber in scrubbers:
         scrubber.start()

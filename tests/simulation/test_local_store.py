@@ -14,7 +14,6 @@ from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.storage import opening
-from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.testing.simulation import simulate
@@ -22,6 +21,7 @@ from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds
+from .directories import abandon, report_losses
 from .test_faults import broken_connections, isolated, killed, under_faults
 from .test_summaries import Disk, away, back
 
@@ -44,27 +44,20 @@ class Machines:
             (base / "obj").mkdir(parents=True)
             StoreDirectory(str(base)).write_config(CONFIG)
         config = SheepConfig(str(base), (f"{base}/obj",))
-        self.stores[node.number] = opening.LocalStores(
+        stores = opening.LocalStores(
             config, StoreDirectory(str(base)), CONFIG, "packs", node.node.id, 0, plugins.make_object_store,
             node.notes.mark_durably,
-        ).first  # fmt: skip
-        return self.stores[node.number]
+        )  # fmt: skip
+        self.stores[node.number] = stores.first
+        report_losses(node, stores)
+        return stores.first
 
-    @staticmethod
-    def abandon(store):
-        """Closes the files without a commit. Returns whether there was a log."""
-        journal = store.log._log.made
-        if journal is not None:
-            journal.close(remove=False)
-        store.engine._disks.close()
-        store.engine.files.close()
-        return journal is not None
+    abandon = staticmethod(abandon)
 
 
 @pytest.fixture
 def machines(monkeypatch, tmp_path):
     made = Machines(tmp_path)
-    monkeypatch.setattr(opening, "RecentSums", lambda base, *runs: RecentSums(base, *runs, root=base))
     monkeypatch.setattr(SimulatedSheep, "open_local_store", lambda node: made.start(node))
     monkeypatch.setattr(SimulatedSheep, "open_store", lambda node: made.stores[node.number])
     yield made
@@ -79,13 +72,13 @@ def test_faults_on_the_local_store(machines, faults, seed):
     """Nothing that was acknowledged is lost, the replicas are equal, and no store takes a crash for damage."""
 
     async def evict(simulation):
-        """As on a large node, many requests find their shards idle."""
+        """As on a large node, many requests find their layouts in the index and their checksums in the side files."""
         while True:
             await trio.sleep(2)
             for node in simulation.running():
-                checksums = machines.stores[node.number].checksums
-                checksums.save_all()
-                checksums._table.forget_each(list(checksums._states))
+                for disk in machines.stores[node.number].engine._disks.open:
+                    disk.checkpoint()
+                    disk.table.clear()
 
     async def scenario(simulation):
         simulation.nursery.start_soon(evict, simulation)
@@ -138,24 +131,3 @@ def test_scrub_reports_shards_that_do_not_fit(machines):
         assert [entry[0] for one in scrubbers for entry in one._notes.state.unrepairable] == [disk.oids[1]]
 
     simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])
-
-
-@pytest.mark.slow
-def test_writes_all_over_a_large_volume(machines):
-    """The nodes save checksums early when a guest changes more objects in a period than memory has room for."""
-
-    async def scenario(simulation):
-        disk = await Disk().make(simulation, objects=60)
-        for store in machines.stores.values():
-            table = store.checksums._table
-            table.forget_each([ShardKey(oid) for oid in disk.oids])  # they rest
-            table._memory_bytes_max = table.memory_bytes + 30 * 1424  # for 30 of them
-        for oid in disk.oids:
-            await disk.write([oid], b"y")
-            await trio.sleep(0.3)
-
-        for store in machines.stores.values():
-            assert len(store.checksums._states) < 60
-            assert store.checksums.unknown([ShardKey(oid) for oid in disk.oids]) == []
-
-    simulate(1, scenario, setup="init")

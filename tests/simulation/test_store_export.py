@@ -107,7 +107,7 @@ class History:
             await trio.sleep(*self.random.choices((0, 3, 65), (60, 30, 1)))
             if self.random.random() < 0.3:
                 for node in self.simulation.running():
-                    node.sheep.backend.store.checksums.save_all()
+                    node.sheep.backend.store.upkeep()
         guest = await self._guest()
         async with trio.open_nursery() as writers:
             for index in range(OBJECTS):

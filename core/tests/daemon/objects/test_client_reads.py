@@ -14,10 +14,10 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.loads import Loads
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.fakes.local_stores import checksummed

@@ -10,9 +10,9 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey, StoreOptions
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped
 from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import StripMemory
@@ -29,6 +29,7 @@ from sheepdog_store_plain import sheepdog_object_store as plain_store
 
 from ..data_plane import random_bytes
 from ..recovery_world import VID, world
+from ..storage.logs import with_small_writes
 
 pytestmark = pytest.mark.anyio
 FOUR_TWO = 0x22
@@ -260,7 +261,7 @@ async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
         (base / "obj").mkdir(parents=True)
         made = plain_store(StoreOptions((str(base / "obj"),)))
         logs.append(SmallWriteLog(str(base), synced=False))
-        return LocalStore(Watched(made)).with_small_writes(logs[-1])
+        return with_small_writes(Watched(made), logs[-1])
 
     async with striped_world(6, make_store=real_store) as made:
         oid = made.object_on(0, copies=6)

@@ -10,9 +10,9 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.transport import until

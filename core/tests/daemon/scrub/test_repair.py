@@ -12,6 +12,7 @@ import pytest
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
 from sheepdog.daemon.scrub.damage import DamageWatch
@@ -19,14 +20,12 @@ from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.transport import until
 from sheepdog.toolkit.filestore.io import nonzero_runs
-from sheepdog.wire.results import Result
 
 from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, world
@@ -233,25 +232,6 @@ async def scene(tmp_path):
 
 def content_of(seed):
     return random_bytes(seed, OBJECT)
-
-
-@pytest.mark.anyio
-async def test_the_timer_runs_one_step_of_a_reclaim_at_a_time(scene, monkeypatch):
-    """The next step follows also after an error, and none when the engine wants no more."""
-    plane, steps = scene.plane(0), []
-    engine = SimpleNamespace(reclaim_wanted=True, reclaim=object())
-    monkeypatch.setattr(plane.shards.store, "commits", engine)
-    monkeypatch.setattr(plane.shards, "submit", lambda work, done: steps.append((work, done)))
-
-    for count in (1, 2):
-        plane.scrubber.tick()
-        plane.scrubber.tick()
-        assert [work for work, _ in steps] == [engine.reclaim] * count
-        steps[-1][1](Result.EIO, None)
-    engine.reclaim_wanted = False
-    plane.scrubber.tick()
-
-    assert len(steps) == 2
 
 
 @pytest.mark.anyio

@@ -17,9 +17,10 @@ from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, replay
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound
-from sheepdog.testing.fakes.local_stores import local
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store
+
+from .logs import with_journal, with_small_writes
 
 SECTOR = 512
 LOOKED_AT = 16 * 1024  # of each shard; the tests change nothing behind
@@ -135,14 +136,14 @@ class Machines:
             replay(str(directory), store, block_size_shift=22, left=left)
             made = Journal(str(directory), JOURNAL_BYTES, left=left)
             self.ends.append(lambda: made.close(remove=True))
-            return local(store).with_journal(made)
+            return with_journal(store, made)
         if not self.logged:
             return store
         log = SmallWriteLog(str(directory), synced=True, size_bytes=JOURNAL_BYTES)
         log.replay(store, block_size_shift=22)
         log.begin()
         self.ends.append(lambda: log.made is None or log.made.close(remove=True))
-        return local(store).with_small_writes(log)
+        return with_small_writes(store, log)
 
     def image(self, rng):
         """All machines as they are after a power loss at this moment."""

@@ -9,16 +9,17 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
+from sheepdog.daemon.storage.journal import Journal
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.local_stores import checksummed, local
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit, content, get, get_stale, put
 from sheepdog.toolkit.filestore.store import FileStore
 
 from .checksummed import BLOCK, KEY, SIZE, STRIP, Flat, flip, open_store, rest
+from .logs import with_journal
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ class TestChecksummedJournal(StoreKit):
             directory.mkdir()
             made.append(Journal(str(directory), 64 << 20))
             files = ChecksumFiles(str(tmp_path), durable=True, boot_id="b")
-            return local(checksummed(FileStore(options, Flat()), files)).with_journal(made[-1])
+            return with_journal(checksummed(FileStore(options, Flat()), files), made[-1])
 
         yield make
         for journal in made:

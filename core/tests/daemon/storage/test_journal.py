@@ -17,13 +17,14 @@ from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, fil
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreFull
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
-from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import KEY, OTHER, get, put
 from sheepdog.testing.vectors import store_facts, store_files
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store
+
+from .logs import with_journal
 
 MiB = 1 << 20
 OPTIONS = StoreOptions(("/d",))
@@ -43,7 +44,7 @@ class TestJournaledStore(StoreKit):
             directory = tmp_path / f"journal{number}"
             directory.mkdir()
             made.append(Journal(str(directory), 64 * MiB))
-            return local(plain_store(options)).with_journal(made[-1])
+            return with_journal(plain_store(options), made[-1])
 
         yield make
         for journal in made:
@@ -63,7 +64,7 @@ class Machine:
         inner = MemoryStore(OPTIONS, self.medium)
         self.replayed = replay(self.directory, inner, block_size_shift=22)
         self.journal = Journal(self.directory, self.size)
-        self.store = local(inner).with_journal(self.journal)
+        self.store = with_journal(inner, self.journal)
 
     def lose_power(self, chance=None):
         """The journal files keep what was written to them, the disk what was flushed."""

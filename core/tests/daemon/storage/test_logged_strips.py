@@ -29,10 +29,11 @@ from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind
 from sheepdog.model.node import NodeId
-from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit, get
 from sheepdog_store_plain import sheepdog_object_store as plain_store
+
+from .logs import with_journal, with_small_writes
 
 MiB = 1 << 20
 OPTIONS = StoreOptions(("/d",))
@@ -53,7 +54,7 @@ class TestSmallWriteStore(StoreKit):
             directory = tmp_path / f"log{len(logs)}"
             directory.mkdir()
             logs.append(SmallWriteLog(str(directory), synced=True, size_bytes=4 * MiB))
-            return local(plain_store(options)).with_small_writes(logs[-1])
+            return with_small_writes(plain_store(options), logs[-1])
 
         yield make
         for log in logs:
@@ -77,7 +78,7 @@ class Machine:
         self.log = SmallWriteLog(self.directory, synced=self.synced, size_bytes=self.size)
         self.log.replay(inner, block_size_shift=22)
         self.log.begin()
-        self.store = local(inner).with_small_writes(self.log)
+        self.store = with_small_writes(inner, self.log)
 
     def crash(self):
         """The power is gone and back."""
@@ -393,7 +394,7 @@ def test_from_one_journal_to_the_other(tmp_path):
     replay(str(tmp_path), inner, block_size_shift=22, name=SMALL_WRITES, left=left)
     journal = Journal(str(tmp_path), 2 * MiB, left=Left(strips=left.strips))
     machine.log.remove()
-    store = local(inner).with_journal(journal)
+    store = with_journal(inner, journal)
     assert store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((5, b"bb"),), HOLDERS)
     assert store.log.write_strips([StripChange(record, 2, ((5, b"cc"),))]) == [None]
@@ -405,7 +406,7 @@ def test_from_one_journal_to_the_other(tmp_path):
     assert replay(str(tmp_path), inner, block_size_shift=22, left=left) > 0
     log = SmallWriteLog(str(tmp_path), synced=True, size_bytes=2 * MiB)
     log.begin(left)
-    store = local(inner).with_small_writes(log)
+    store = with_small_writes(inner, log)
 
     assert store.log.strips_left.records[STRIP.oid] == record
     buffer = bytearray(10)
@@ -454,7 +455,7 @@ def test_a_slow_change_does_not_wait_for_itself(machine, tmp_path, monkeypatch, 
         journal, method = machine.log.get(), "write"
     else:
         journal, method = Journal(str(tmp_path), machine.size), "create"
-        machine.store = local(machine.store).with_journal(journal)
+        machine.store = with_journal(machine.store, journal)
 
     def slow(*_, **__):
         for _ in range(5):

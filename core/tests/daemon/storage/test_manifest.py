@@ -15,8 +15,7 @@ from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.manifest import check_history
-from sheepdog.daemon.storage.recent_sums import RecentSums
+from sheepdog.daemon.storage.manifest import check_history, check_lost_writes
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
@@ -55,10 +54,18 @@ class Host:
         self.forgot = check_history(self.storedir, found.host, accepted=found.accepted)
         arguments = (self.storedir, CONFIG, "packs", kit_node(0).id, 0, plugins.make_object_store)
         self.stores = opening.LocalStores(self.config, *arguments)
+        if self.stores.is_outdated:
+            try:
+                check_lost_writes(self.storedir, accepted=found.accepted)
+            except ConfigError:
+                self.crash()  # the process ends
+                raise
         return self.stores
 
     def write(self):
         self.start().first.create(KEY, DATA, offset_bytes=0, size_bytes=len(DATA), sparse=True, durable=True)
+        if (log := self.stores.first.small_writes) is not None:
+            log.meet_primary(1, 0)  # as before the first erasure-coded write
         record = self.identity.record
         self.identity.save(replace(record, ctime=CONFIG.ctime, generation=record.generation + 1, epoch=1))
 
@@ -67,9 +74,9 @@ class Host:
 
     def crash(self):
         store = self.stores.first
-        store.log._given.made.close(remove=False)
+        if (journal := store.log._given.made) is not None:
+            journal.close(remove=False)
         store.engine._disks.close()
-        store.engine.files.close()
 
     def lose(self, *patterns, how=os.unlink):
         for pattern in patterns:
@@ -79,14 +86,14 @@ class Host:
                 how(path)
 
     def has_lost(self):
-        lost = self.start().has_lost
+        lost = self.start().has_lost and self.stores.is_outdated
         self.stop()
         return lost
 
     def has_data(self):
         data = get(self.start().first, KEY)
         self.stop()
-        return data == DATA and not self.stores.has_lost
+        return data == DATA and not self.stores.has_lost and not self.stores.is_outdated
 
 
 def zero(path):
@@ -96,31 +103,58 @@ def zero(path):
 
 
 HOWS = {"deleted": os.unlink, "emptied": lambda path: os.truncate(path, 0), "zeroed": zero}
+LOGS = ["obj/packs/log*", "strip_log*"]
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
-    monkeypatch.setattr(opening, "RecentSums", lambda base, *runs: RecentSums(base, *runs, root=str(tmp_path)))
+def host(tmp_path):
     (tmp_path / "base").mkdir()
     return Host(tmp_path / "base")
 
 
 @pytest.mark.parametrize("how", HOWS)
 @pytest.mark.parametrize("more", [(), ("manifest",), ("manifest", "copies/manifest")])
-def test_all_files_of_the_log(host, how, more):
+@pytest.mark.parametrize("log", LOGS)
+def test_all_files_of_the_log(host, log, how, more):
     """The node reports a loss, also if the list of its logs is gone too."""
+    host.members(3)
     host.write()
     host.crash()
-    host.lose("strip_log*", *more, how=HOWS[how])
+    host.lose(log, *more, how=HOWS[how])
 
     assert host.has_lost()
 
 
-def test_after_a_clean_stop(host):
+@pytest.mark.parametrize("name", ["obj/packs/log", "obj/packs/log.end", "strip_log*", "journal_file*"])
+def test_damaged_log_of_the_only_storage_node(host, name):
+    """No other host can repair it, so every start is refused until the operator accepts the loss."""
+    if name.startswith("journal"):
+        host.config = replace(host.config, journal=JournalConfig(64 << 20))
+    host.write()
+    host.stop()
+    host.write()
+    host.crash()
+    host.lose(name)
+
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=rf"a write log is damaged.*touch {host.base}/sheepdog-accept"):
+            host.start()
+    (host.base / "sheepdog-accept").touch()
+    assert host.start().is_outdated and get(host.stores.first, KEY) == DATA
+
+    host.stores.first.integrity.clear_outdated()  # the node serves
+    host.stop()
+    (host.base / "sheepdog-accept").unlink()
+    assert not host.start().is_outdated
+    host.stop()
+
+
+@pytest.mark.parametrize("log", LOGS)
+def test_after_a_clean_stop(host, log):
     """The log had no entries, so the loss of its record means nothing."""
     host.write()
     host.stop()
-    host.lose("strip_log*")
+    host.lose(log)
 
     assert host.has_data()
 
@@ -128,6 +162,7 @@ def test_after_a_clean_stop(host):
 def test_journal_in_another_directory(host, tmp_path):
     """A start without the option is refused while the journal exists, and reports a loss when it does not."""
     (tmp_path / "fast").mkdir()
+    host.members(3)
     plain, host.config = host.config, replace(host.config, journal=JournalConfig(64 << 20, str(tmp_path / "fast")))
     host.write()
     host.crash()
@@ -196,6 +231,7 @@ def test_inaccessible_files(host, monkeypatch, code):
     host.crash()
     names = ["config", "identity", "manifest", "metadata", "recovery.state", "epoch/00000001", "sums/state"]
     names += ["strip_log0", "strip_log.end", "obj/sheepdog.id", "obj/packs/index.db", "obj/packs/00000001.pack"]
+    names += ["obj/packs/00000001.sums", "obj/packs/log", "obj/packs/log.end"]
 
     def refusing(function, denied):
         def refuse(path, *arguments, **options):

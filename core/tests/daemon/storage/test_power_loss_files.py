@@ -20,12 +20,13 @@ from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import replay
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.fakes.local_stores import checksummed, local
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
 
 from ..data_plane import planes
+from .logs import with_journal, with_small_writes
 from .lossy_files import SECTOR, LossyFiles
 
 pytestmark = pytest.mark.anyio
@@ -72,11 +73,11 @@ class Machines:
             store.checksums.distrust = False
             log.begin()
             self.logs.append(log)
-            return local(store).with_small_writes(log)
+            return with_small_writes(store, log)
         replay(str(directory), store, block_size_shift=22)
         store.checksums.distrust = False
         self.journals.append(Journal(str(directory), 1 << 20))
-        return local(store).with_journal(self.journals[-1])
+        return with_journal(store, self.journals[-1])
 
     def rest(self):
         """What is not being changed at this moment rests: its checksums are written down."""

@@ -1,20 +1,21 @@
 """The group commit of ``Shards``."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.group_commits import FLUSH_THREADS
+from sheepdog.daemon.storage.local_store import FLUSH_THREADS
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.kits.store_tools import put
 
 from .checksummed import BLOCK, KEY, open_store
+from .logs import with_small_writes
 
 KEYS = [ShardKey(KEY.oid + number) for number in range(2 * FLUSH_THREADS)]
 
@@ -35,7 +36,7 @@ def workers():
 def shards(tmp_path, workers, monkeypatch):
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     log = SmallWriteLog(str(tmp_path), synced=True, size_bytes=1 << 20)
-    store = local(open_store(tmp_path)).with_small_writes(log)
+    store = with_small_writes(open_store(tmp_path), log)
     for key in KEYS:
         put(store, key, bytes(2 * COPY_BYTES_MAX))
     store.sync(KEYS)
@@ -80,6 +81,7 @@ def test_only_plain_writes_wait_for_others(shards, workers, change):
     if change == "creation":
         shards.try_create(KEYS[0], 0, b"x", BLOCK, True)
     elif change == "copy":
+        shards._own = SimpleNamespace(try_share=lambda *_: True)  # only packs share blocks
         shards.try_share(KEYS[0], KEYS[1], BLOCK, 0)
     shards.commit(ShardKey(inode_oid(1)) if change == "map write" else KEYS[0], lambda *_: None)
 

@@ -15,10 +15,10 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
 from sheepdog.daemon.storage.shards import Shards
@@ -26,13 +26,14 @@ from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
-from sheepdog.testing.fakes.local_stores import checksummed, local
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore import spares as filestore_spares
 from sheepdog.toolkit.filestore.digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
 
+from .logs import with_journal, with_small_writes
 from .lossy_files import LossyFiles
 
 SIZE = 4096
@@ -53,18 +54,20 @@ class Sheep:
         (directory / "obj").mkdir(parents=True, exist_ok=True)
         self.files = make_store(StoreOptions((str(directory / "obj"),)))
         inner = checksummed(self.files, ChecksumFiles(str(directory), durable=synced, boot_id=boot))
-        inner.checksums.distrust = True
+        if inner.checksums is not None:
+            inner.checksums.distrust = True
         self.log = SmallWriteLog(str(directory), synced=synced, size_bytes=LOG_BYTES)
         if journal:
             left = Left()
             replay(str(directory), inner, block_size_shift=22, left=left)
             self.journal = Journal(str(directory), LOG_BYTES, left=left)
-            self.store = local(inner).with_journal(self.journal)
+            self.store = with_journal(inner, self.journal)
         else:
             self.log.replay(inner, block_size_shift=22)
             self.log.begin()
-            self.store = local(inner).with_small_writes(self.log)
-        inner.checksums.distrust = False
+            self.store = with_small_writes(inner, self.log)
+        if inner.checksums is not None:
+            inner.checksums.distrust = False
         self.inner = inner
         self.records = self.store.log.strips_left.records
 

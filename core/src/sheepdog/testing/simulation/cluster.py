@@ -178,6 +178,8 @@ class SimulatedExecutor:
 class SimulatedStoreDirectory:
     """Config and epoch files that survive a simulated sheep."""
 
+    base = "/simulated"
+
     def __init__(self, mode: VnodeMode) -> None:
         self._mode = mode
         self._config: bytes | None = None
@@ -195,6 +197,9 @@ class SimulatedStoreDirectory:
 
     def epochs(self) -> list[int]:
         return sorted(self._epochs)
+
+    def latest_epoch(self) -> int:
+        return max(self._epochs, default=0)
 
     def read_epoch(self, epoch: int) -> EpochRecord | None:
         return EpochRecord.unpack(self._epochs[epoch], self._mode) if epoch in self._epochs else None

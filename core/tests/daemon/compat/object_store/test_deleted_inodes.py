@@ -10,7 +10,7 @@ from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.testing.kits.store import get
 
-from .checksummed import open_store, rest
+from ...storage.checksummed import open_store, rest
 
 VID = 0x1234
 KEY = ShardKey(inode_oid(VID))

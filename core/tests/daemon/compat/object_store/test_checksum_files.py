@@ -12,7 +12,7 @@ from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.testing.kits.store import content, get, get_stale, put
 
-from .checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
+from ...storage.checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
 
 
 @pytest.fixture

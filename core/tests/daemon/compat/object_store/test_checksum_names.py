@@ -9,7 +9,7 @@ from sheepdog.daemon.compat.object_store.checksum_names import name_of
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import content, get, get_stale, put
 
-from .checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
+from ...storage.checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
 
 LETTERS = str.maketrans("ghijklmnopqrstuv", "0123456789abcdef")
 EPOCH = 3

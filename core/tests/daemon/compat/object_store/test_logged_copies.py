@@ -6,8 +6,9 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage import small_writes
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound, StoreDeviceError
-from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+
+from ...storage.logs import with_small_writes
 
 MiB = 1 << 20
 COPY = ShardKey(0x0012345600000001)
@@ -43,7 +44,7 @@ class Machine:
         self.log = SmallWriteLog(self.directory, synced=self.synced, size_bytes=self.size)
         self.log.replay(self.inner, block_size_shift=22)
         self.log.begin()
-        self.store = local(self.inner).with_small_writes(self.log)
+        self.store = with_small_writes(self.inner, self.log)
         self.inner.flushed.clear()
 
     def lose_power(self):

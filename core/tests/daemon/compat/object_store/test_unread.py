@@ -3,14 +3,14 @@
 import pytest
 
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import content, get, put
 from sheepdog.toolkit.filestore.store import FileStore
 
-from .checksummed import BLOCK, KEY, Flat, flip, open_store
+from ...storage.checksummed import BLOCK, KEY, Flat, flip, open_store
 
 DATA = content(1, 8 * BLOCK)
 
