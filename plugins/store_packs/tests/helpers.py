@@ -1,6 +1,7 @@
 """Thin stores on real directories, for the tests of this package."""
 
 import os
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,7 +9,9 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.model.ids import data_oid
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.store import FileStore, Layout
-from sheepdog_store_packs import sheepdog_object_store
+from sheepdog_store_packs import commits, files, log, sheepdog_object_store
+from sheepdog_store_packs.layout import LIVE, Name
+from sheepdog_store_packs.testing import PackedShard
 
 BLOCK = 4096
 
@@ -71,3 +74,22 @@ def stored_blocks(*disks):
 def allocated_bytes(disk):
     """As ``stored_blocks``, including space that is only reserved."""
     return sum(os.stat(path).st_blocks * 512 for path in packs(disk))
+
+
+def killed(root, target):
+    """A copy of the files, as ``kill -9`` would leave them now."""
+    return shutil.copytree(root, target, symlinks=True, ignore=shutil.ignore_patterns("reserve"))
+
+
+def corrupt(store, name, offset=0, data=b"rot", epoch=LIVE):
+    """Changes stored bytes without the store's knowledge."""
+    disk, layout = store._disks.find(version := Name(*name, epoch))
+    disk.sync()
+    PackedShard(Path(disk.directory), version, layout).overwrite(data, offset)
+
+
+def use_small_files(monkeypatch):
+    """The log and the packs are quick to copy."""
+    monkeypatch.setattr(log, "LOG_BYTES", 2 << 20)
+    monkeypatch.setattr(commits, "UNLOGGED_SHARE", 1)
+    monkeypatch.setattr(files, "GROWTH_BYTES", 1 << 20)

@@ -1,29 +1,30 @@
 """The shards of a batch share their queries, commits and flushes, and are as safe as single ones."""
 
 import os
+import random
 from collections import Counter
-from contextlib import closing, nullcontext
-from pathlib import Path
-from unittest.mock import Mock
+from contextlib import closing
 
 import pytest
 
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.recovery import batches
 from sheepdog.daemon.recovery.peer_queries import ReplicasQuery
-from sheepdog.errors import ShardCorrupt, StoreFull
+from sheepdog.errors import StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.without_zeros import Held, pack
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
-from sheepdog_store_packs.sums import SumRecords
+from sheepdog_store_packs.log import WriteLog
 
-from .helpers import BLOCK, create, key, stored_blocks, thin_store
-from .test_checksums import killed
+from .crashes import Medium
+from .helpers import BLOCK, corrupt, create, key, killed, stored_blocks, thin_store, use_small_files
 from .test_new_replicas import SIZE, Node
 
 KEYS = [key(1, index) for index in range(4)]
+
+small_files = pytest.fixture(use_small_files, autouse=True)
 
 
 def block(one):
@@ -45,20 +46,20 @@ def sent(node, keys, changing=()):
 
 def counted(monkeypatch):
     calls = Counter()
-    for owner, name in ((Index, "commit"), (Index, "_query"), (SumRecords, "_use"), (os, "fdatasync"), (os, "fsync")):
+    for owner, name in ((Index, "commit"), (Index, "_query"), (WriteLog, "append"), (os, "fdatasync"), (os, "fsync")):
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *a, name=name, real=real, **k: calls.update([name]) or real(*a, **k))
     return calls
 
 
-def test_a_batch_is_one_commit(tmp_path, monkeypatch):
-    """It flushes the checksums and the pack once each. Reading it after a restart takes a few queries too."""
+def test_a_batch_is_one_record(tmp_path, monkeypatch):
+    """It flushes the pack and the log once each. Reading it after a restart takes a few queries too."""
     keys = [key(1, index) for index in range(10, 210)]
     with closing(Node(tmp_path)) as node, monkeypatch.context() as patch:
         receive(node, KEYS)
         calls = counted(patch)
         receive(node, keys)
-        assert calls == {"commit": 1, "fdatasync": 2, "_query": 2, "_use": 1}
+        assert calls == {"append": 1, "fdatasync": 1, "_query": 2}
 
     with closing(Node(tmp_path)) as node:
         calls = counted(monkeypatch)
@@ -70,17 +71,17 @@ def test_a_batch_is_one_commit(tmp_path, monkeypatch):
 
 
 def test_busy_shards_are_marked_stale_together(tmp_path, monkeypatch):
-    """Their logged writes cost one append in all, and are in the stale versions after a crash."""
+    """That costs one append in all, and their logged writes are in the stale versions after a crash."""
     keys, stale = [key(1, index) for index in range(50)], bytearray(BLOCK)
     with closing(Node(tmp_path / "node")) as node:
         for one in keys:
             create(node.store, one, block(one), SIZE, durable=True)
-        monkeypatch.setattr(node.log.made, "commit", commit := Mock(wraps=node.log.made.commit))
+        calls = counted(monkeypatch)
         node.store.prepare_retiring(keys, 3)
         for one in keys:
             node.store.retire(one, 3)
-        assert commit.call_count == 1
         node.store.sync_stale()
+        assert calls["append"] == 1
         image = killed(tmp_path / "node", tmp_path / "image")
 
     with closing(Node(image)) as node:
@@ -98,54 +99,40 @@ def test_store_that_was_opened_empty(tmp_path):
         assert store.lacks(KEYS[1]) and store.try_create(KEYS[1], block(KEYS[1]), 0, SIZE)
 
 
-@pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: checksums are not flushed"])
-def test_power_loss(tmp_path, monkeypatch, planted):
-    """The disk has only what was flushed. Other commits come in between, and each shard is missing or verified."""
-    root, images, flushed, fdatasync, put = tmp_path / "node", [], {}, os.fdatasync, PackDisk.put
-
-    def flush(fd):
-        fdatasync(fd)
-        path = Path(os.readlink(f"/proc/self/fd/{fd}"))
-        flushed[path] = path.read_bytes()
+def test_power_loss(tmp_path, monkeypatch):
+    """Other commits come in between, and each shard is missing or verified."""
+    root, images, put = tmp_path / "node", [], PackDisk.put
 
     def lose_power():
-        images.append(image := killed(root, tmp_path / str(len(images))))
-        for path in (*root.rglob("*.pack"), root / "disk/packs/sums.db-wal"):  # SQLite flushes the index itself
-            (image / path.relative_to(root)).write_bytes(flushed[path])
+        images.append(medium.image(root, tmp_path / str(len(images)), random.Random(0)))
 
     def interrupted(disk, name, *rest):
         put(disk, name, *rest)
         if name.key == KEYS[1]:
-            disk.commit()
+            disk.sync()
             lose_power()
 
-    monkeypatch.setattr(os, "fdatasync", flush)
-    monkeypatch.setattr("sheepdog_store_packs.files.GROWTH_BYTES", 1 << 20)
+    medium = Medium(monkeypatch, lambda: None)
+    monkeypatch.setattr("sheepdog_store_packs.files.GROWTH_BYTES", 1 << 18)
+    monkeypatch.setattr("sheepdog_store_packs.log.LOG_BYTES", 1 << 18)
     with closing(Node(root)) as node, monkeypatch.context() as patch:
-        receive(node, [key(500)])
         patch.setattr(PackDisk, "put", interrupted)
-        if planted:
-            patch.setattr(SumRecords, "flush", lambda *_, **__: None)
         receive(node, KEYS)
         lose_power()
 
     for image, kept in zip(images, (KEYS[:2], KEYS), strict=True):
         with closing(Node(image)) as node:
             assert node.store.existing(KEYS) == set(kept)
-            for one in kept:
-                assert get(node.store, one) == whole(one)
-                node.packs.write(one, b"x", offset_bytes=0, durable=False)
-                with nullcontext() if planted else pytest.raises(ShardCorrupt):
-                    get(node.store, one)
+            assert all(get(node.store, one) == whole(one) and node.store.known(one) for one in kept)
 
 
 def test_a_batch_sends_only_what_is_current_and_intact(tmp_path):
-    """Saved checksums vouch neither for a shard that has changed or gone, nor for a block that the disk has lost."""
+    """It leaves out a shard that is gone, changing or corrupt, and says which ones are verified."""
     keys = written, stale, flipped, lost, busy, doubted, intact = [key(1, index) for index in range(7)]
     with closing(Node(tmp_path)) as node:
         receive(node, keys, vouched=set(keys) - {doubted})
-        node.packs.write(flipped, b"x", offset_bytes=BLOCK, durable=True)
-        node.packs.discard(lost, offset_bytes=BLOCK, length_bytes=BLOCK, durable=True)
+        corrupt(node.packs, flipped, BLOCK)
+        corrupt(node.packs, lost, BLOCK, bytes(BLOCK))
         node.store.write(written, b"n" * BLOCK, offset_bytes=0, durable=False)
         node.store.retire(stale, 3)
 
@@ -161,7 +148,7 @@ def test_full_disk(tmp_path, monkeypatch):
     """The shards that have found space are durable, because recovery takes a shard that exists for recovered."""
     with closing(Node(tmp_path / "node")) as node:
         with monkeypatch.context() as patch:
-            answers = iter([True] * 3)
+            answers = iter([True] * 2)
             patch.setattr(PackFiles, "has_room", lambda *_: next(answers, False))
             with pytest.raises(StoreFull):
                 receive(node, KEYS)
@@ -173,15 +160,16 @@ def test_full_disk(tmp_path, monkeypatch):
 
 
 def test_sharing_and_doubt(tmp_path):
-    """Relatives share equal blocks, also within a batch. A shard gets no checksums that its source lacks."""
+    """Relatives share equal blocks, also within a batch. A block is verified once any of its sources is."""
     keys = [key(1, 5), key(2, 5), key(3, 5)]
     with closing(Node(tmp_path)) as node:
         before = stored_blocks(node.disk)
         receive(node, keys[:1], vouched=[])
+        assert not node.store.known(keys[0])
         receive(node, [*keys[1:], key(1, 6), key(2, 6)])
 
         assert stored_blocks(node.disk) == before + 2
-        assert [node.store.known(one) for one in keys] == [False, True, True]
+        assert all(map(node.store.known, keys))
 
 
 def test_the_log_does_not_undo_a_batch(tmp_path):

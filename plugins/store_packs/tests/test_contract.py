@@ -6,10 +6,16 @@ import pytest
 
 from sheepdog.testing.kits.store import StoreKit
 
-from .helpers import thin_store
+from .helpers import corrupt, thin_store
 
 
-class TestThin(StoreKit):
+class CorruptPacks:
+    @pytest.fixture
+    def corrupt(self):
+        return corrupt
+
+
+class TestThin(CorruptPacks, StoreKit):
     several_disks = True
 
     @pytest.fixture
@@ -17,7 +23,7 @@ class TestThin(StoreKit):
         return thin_store
 
 
-class TestWithoutFlushesAndWithDirectIo(StoreKit):
+class TestWithoutFlushesAndWithDirectIo(CorruptPacks, StoreKit):
     @pytest.fixture
     def store_factory(self):
         return lambda options: thin_store(replace(options, direct_io=True), durable=False)

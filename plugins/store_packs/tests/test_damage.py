@@ -15,7 +15,7 @@ from sheepdog.errors import ConfigError, StoreDamaged, StoreDeviceError
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import files, integrity, salvage
 
-from .helpers import BLOCK, create, key, packs, snapshot, stored_blocks, thin_store
+from .helpers import BLOCK, create, key, packs, snapshot, stored_blocks, thin_store, use_small_files
 
 SIZE = 4 * BLOCK
 CONTENTS = {key(1, index): random.Random(index).randbytes(SIZE) for index in range(6)}
@@ -25,6 +25,7 @@ NEW = key(1, 99)
 @pytest.fixture(autouse=True)
 def small_packs(monkeypatch):
     """Two shards fit into each."""
+    use_small_files(monkeypatch)
     monkeypatch.setattr(files, "PACK_BYTES", 9 * BLOCK)
     monkeypatch.setattr(files, "GROWTH_BYTES", BLOCK)
 
@@ -38,6 +39,7 @@ def filled(disk, contents=CONTENTS):
     store = thin_store(disk)
     for name, content in contents.items():
         create(store, name, content, durable=True)
+        store._disks.open[0].commit()
     return store
 
 
@@ -269,6 +271,7 @@ def test_an_outdated_index_that_has_also_lost_its_list_of_packs(disk, statement)
     store = filled(disk, {name: CONTENTS[name] for name in earlier})
     older = {path: path.read_bytes() for path in (disk / "packs/index.db", disk / "packs/index.db-wal")}
     create(store, last, CONTENTS[last], durable=True)
+    store._disks.open[0].commit()
     crash(store, disk)
     for path, content in older.items():
         path.write_bytes(content)
@@ -305,7 +308,7 @@ def test_an_index_that_is_damaged_under_a_running_store(disk, name, damage):
 
 
 def test_a_wrong_bit_that_makes_the_index_read_only(disk):
-    """SQLite reads a database whose header has an unknown write version. The first commit leads to its repair."""
+    """SQLite reads a database whose header has an unknown write version. The first change leads to its repair."""
     filled(disk).close()
     flip(disk / "packs/index.db", 18, 4)
 
@@ -317,7 +320,14 @@ def test_a_wrong_bit_that_makes_the_index_read_only(disk):
     assert readable(store) == {*CONTENTS, NEW} and not store.integrity.has_lost
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 1500), marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(3),
+        pytest.param(range(3, 12), marks=pytest.mark.slow),
+        pytest.param(range(12, 1500), marks=pytest.mark.soak),
+    ],
+)
 def test_any_wrong_bit_in_the_index(disk, tmp_path, seeds):
     """No shard is wrong, and none is lost without a report."""
     filled(disk, dict(list(CONTENTS.items())[:3])).close()
@@ -367,9 +377,9 @@ def test_a_failed_disk_is_no_damaged_index(disk, monkeypatch, caplog):
 def test_a_newer_format_is_refused_and_left_alone(disk):
     """It is no damage."""
     filled(disk).close()
-    change_index(disk, "PRAGMA user_version = 3")
+    change_index(disk, "PRAGMA user_version = 4")
 
-    with pytest.raises(ConfigError, match="has format 3"):
+    with pytest.raises(ConfigError, match="has format 4"):
         thin_store(disk)
     change_index(disk, "PRAGMA user_version = 2")
     assert readable(thin_store(disk)) == set(CONTENTS)

@@ -23,10 +23,10 @@ DATA = b"x" * BLOCK
 
 @pytest.fixture
 def store(tmp_path):
-    """Has one shard and one record of checksums, both still in the logs of their databases."""
+    """Has one shard, which is still in the write-ahead log of the index."""
     with closing(thin_store(tmp_path / "disk")) as store:
         create(store, key(1, 0), DATA, durable=True)
-        assert store._disks.open[0].sums.save({1: b"record"})
+        store._disks.open[0].commit()
         yield store
 
 

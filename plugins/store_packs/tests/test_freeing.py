@@ -8,7 +8,7 @@ import pytest
 
 from sheepdog.errors import StoreDamaged
 from sheepdog.testing.kits.store import get
-from sheepdog_store_packs import disk, reclaim
+from sheepdog_store_packs import commits, reclaim
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.reclaim import Reclaimer
@@ -48,7 +48,7 @@ def reclaim_all(store):
 
 def test_many_new_shards_are_committed_in_the_background(store, calls, monkeypatch):
     """The commit begins before a writer has to wait for it."""
-    monkeypatch.setattr(disk, "PENDING_MANY", 10)
+    monkeypatch.setattr(commits, "PENDING_MANY", 10)
     for index in range(10):
         assert not store.reclaim_wanted
         create(store, key(2, index), b"b" * BLOCK)

@@ -1,4 +1,4 @@
-"""Small requests for shards that are not in memory share their queries and flushes, and keep their order."""
+"""Small requests for idle shards need no query, share their flushes, and keep their order."""
 
 import os
 from contextlib import closing
@@ -13,15 +13,16 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import StoreBusy, StoreError
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.results import Result
-from sheepdog_store_packs.sums import SumRecords
+from sheepdog_store_packs.log import WriteLog
 
-from .helpers import BLOCK, key
-from .test_batches import block, counted, receive, whole
-from .test_checksums import killed
+from .helpers import BLOCK, corrupt, key, killed, packs, use_small_files
+from .test_batches import block, counted, receive
 from .test_new_replicas import SIZE, Node
 
 KEYS = [key(1, index) for index in range(40)]
 NEW = b"n" * BLOCK
+
+small_files = pytest.fixture(use_small_files, autouse=True)
 
 
 class Restarted(Node):
@@ -31,6 +32,8 @@ class Restarted(Node):
         with closing(Node(root)) as before:
             receive(before, KEYS)
         super().__init__(root)
+        while self.packs.reclaim_wanted:  # fills the layout table
+            self.packs.reclaim()
         self._batcher, self._work = Batcher(), []
         self.shards = Shards(self.store, self, self._batcher, SystemClock(), None, durable=True, device_failed=None)
         self.shards._commits._gathering._waits = False
@@ -62,37 +65,35 @@ def node(tmp_path):
         yield made
 
 
-def test_reads_share_their_queries(node, monkeypatch):
-    """There is one for the layouts and one for the checksums."""
+def test_reads_need_no_query(node, monkeypatch):
+    """The layouts are in the table, and the checksums at computed addresses."""
     calls = counted(monkeypatch)
 
     assert node.ask(node.shards.read, [(one, BLOCK, BLOCK) for one in KEYS]) == [(0, block(one)) for one in KEYS]
-    assert calls == {"_query": 1, "_use": 1}
+    assert not calls
 
 
-def test_sources_of_copies_share_their_queries(node, monkeypatch):
+def test_sources_of_copies_need_no_query(node, monkeypatch):
     """The first write after a snapshot needs the summary of its source."""
     calls = counted(monkeypatch)
 
     assert node.ask(node.shards.summary, [(one,) for one in KEYS]) == [(0, node.store.summary(one)) for one in KEYS]
-    assert calls == {"_query": 1, "_use": 1}
+    assert not calls
 
 
 def test_writes_share_their_flush(node, monkeypatch, tmp_path):
-    """Their checksums are dropped together, and later saved in a few transactions. A crash loses none of the writes."""
+    """They are one record of the log. A crash loses none of the writes."""
     calls = counted(monkeypatch)
     assert node.ask(node.shards.write, [(one, BLOCK, NEW) for one in KEYS]) == [(0, None)] * len(KEYS)
-    assert calls == {"_query": 1, "_use": 2, "fdatasync": 1}
+    assert calls == {"append": 1}
     image = killed(tmp_path / "node", tmp_path / "image")
-    node.store.checksums.save_all()
-    assert calls["_use"] == 4 and len(node.packs.load_many_checksums(KEYS)) == len(KEYS)
 
     with closing(Node(image)) as again:
         assert all(get(again.store, one)[BLOCK : 2 * BLOCK] == NEW for one in KEYS)
 
 
 def test_writes_to_one_shard_keep_their_order(node):
-    """The later ones wait for the one that is in a batch."""
+    """They overlap, and wait for the same flush."""
     node.ask(node.shards.write, [(KEYS[0], 0, bytes([number]) * (4 - number) * BLOCK) for number in (1, 2, 3)])
 
     assert get(node.store, KEYS[0])[: 3 * BLOCK : BLOCK] == b"\3\2\1"
@@ -100,7 +101,7 @@ def test_writes_to_one_shard_keep_their_order(node):
 
 def test_one_request_fails_alone(node):
     """A missing and a corrupt shard do not affect the others in their batch."""
-    node.packs.write(KEYS[1], b"rot", offset_bytes=BLOCK, durable=False)
+    corrupt(node.packs, KEYS[1], BLOCK)
 
     reads = node.ask(node.shards.read, [(one, BLOCK, BLOCK) for one in (key(7), KEYS[1], KEYS[2])])
     assert reads == [(Result.NO_OBJ, None), (Result.EIO, None), (0, block(KEYS[2]))]
@@ -108,16 +109,18 @@ def test_one_request_fails_alone(node):
 
 
 def test_no_write_without_the_flush(node, monkeypatch):
-    """The old checksums could return after a power loss, and would make the new data look corrupt."""
+    """The pack must not change before the log has the new checksum, or intact data could look corrupt."""
     with monkeypatch.context() as patch:
-        patch.setattr(SumRecords, "flush", Mock(side_effect=StoreBusy("not now")))
-        assert all(result for result, _ in node.ask(node.shards.write, [(one, 0, NEW) for one in KEYS]))
+        patch.setattr(WriteLog, "append", Mock(side_effect=StoreBusy("not now")))
+        assert all(result for result, _ in node.ask(node.shards.write, [(one, BLOCK, NEW) for one in KEYS]))
 
-    assert all(get(node.store, one) == whole(one) for one in KEYS)
+    assert NEW not in packs(node.disk)[0].read_bytes()
 
 
-def test_read_meets_a_new_epoch(node):
+def test_read_meets_a_new_epoch(node, monkeypatch):
     """A shard that may have become outdated while the read waited is not served."""
+    monkeypatch.setattr(node.packs, "try_read_into", Mock(return_value=None))
+    monkeypatch.setattr(node.packs, "place_of", Mock(return_value=None))
     answers = node.ask(node.shards.read, [(KEYS[0], 0, BLOCK)], lambda: setattr(node.shards, "gate", bool))
 
     assert answers == [(Result.NETWORK_ERROR, None)]
@@ -129,9 +132,12 @@ def test_packs_are_written_in_parallel(tmp_path, monkeypatch):
     with closing(Restarted(tmp_path)) as node, monkeypatch.context() as patch:
         for one in KEYS:
             node.packs.write(one, NEW, offset_bytes=BLOCK, durable=False)
+        node.packs.sync(KEYS)
         calls = Mock()
         patch.setattr(os, "fdatasync", calls.wait)
         patch.setattr(file_io, "start_writeback", calls.start)
-        node.packs.sync(KEYS)
+        (disk,) = node.packs._disks.open
+        disk.files.flush(dirty := disk.files.dirty())
 
-    assert [name for name, *_ in calls.mock_calls] == ["start"] * 4 + ["wait"] * 5
+    assert len(dirty) > 4
+    assert [name for name, *_ in calls.mock_calls] == ["start"] * (len(dirty) - 1) + ["wait"] * len(dirty)

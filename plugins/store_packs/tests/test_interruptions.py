@@ -11,16 +11,20 @@ from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.errors import StoreDamaged, StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.filestore.store import FileStore
-from sheepdog_store_packs import integrity, salvage, sums
+from sheepdog_store_packs import salvage
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
+from sheepdog_store_packs.layout import Name
+from sheepdog_store_packs.log import WriteLog
 from sheepdog_store_packs.merging import LAYERS_MIN
 from sheepdog_store_packs.reclaim import Reclaimer
 
-from .helpers import BLOCK, Flat, create, key, packs, stored_blocks, thin_store
+from .helpers import BLOCK, Flat, create, key, packs, stored_blocks, thin_store, use_small_files
 from .test_merging import chain
 
 OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
+
+small_files = pytest.fixture(use_small_files, autouse=True)
 
 
 def image(disk):
@@ -28,7 +32,7 @@ def image(disk):
     return shutil.copytree(disk, disk.with_name("image"), ignore=shutil.ignore_patterns("reserve"))
 
 
-def no_space(*_):
+def no_space(*_, **__):
     raise StoreFull("no space")
 
 
@@ -90,7 +94,7 @@ def test_a_move_that_fails_leaves_one_shard(tmp_path, monkeypatch, obstacle):
         store.choose_disks(lambda _: (str(disks[1]),))
         with monkeypatch.context() as patch, suppress(StoreDamaged):
             if obstacle == "full target":
-                patch.setattr(Index, "commit", no_space)
+                patch.setattr(WriteLog, "append", no_space)
             else:
                 patch.setattr(PackFiles, "write", with_alarm)
             store.relocate(key(1))
@@ -103,14 +107,14 @@ def test_a_move_that_fails_leaves_one_shard(tmp_path, monkeypatch, obstacle):
 
 def test_a_conversion_that_fails_leaves_one_shard(tmp_path, monkeypatch):
     """With two, the event loop would write to the file, and the next start would remove it."""
-    options = StoreOptions((str(tmp_path),))
+    options = StoreOptions((str(tmp_path),), converting=True)
     files = FileStore(options, Flat())
     create(files, key(1), OLD, durable=True)
     with closing(thin_store(options, former=files)) as store:
         with monkeypatch.context() as patch:
-            patch.setattr(Index, "commit", no_space)
+            patch.setattr(WriteLog, "append", no_space)
             store.relocate(key(1))
-        assert store.is_file(key(1))
+        assert files.exists(key(1)) and store._disks.find(Name(*key(1))) is None
         files.write(key(1), NEW, offset_bytes=0, durable=True)  # as through the handle of ``open_file``
 
         assert get(store, key(1)).count(b"n") == BLOCK
@@ -144,53 +148,17 @@ def test_a_create_that_fails_leaves_no_shard(tmp_path, monkeypatch, obstacle, ba
     with closing(thin_store(tmp_path)) as store:
         with monkeypatch.context() as patch, pytest.raises((StoreFull, StoreDamaged)):
             if obstacle == "full disk":
-                patch.setattr(Index, "commit", no_space)
+                patch.setattr(WriteLog, "append", no_space)
             else:
                 patch.setattr(PackFiles, "write", with_alarm)
             if batch:
-                store.create_many([NewShard(key(1), BLOCK, [(0, memoryview(NEW))])], {key(1): b"record"})
+                store.create_batch([NewShard(key(1), BLOCK, [(0, memoryview(NEW))])], {key(1)})
             else:
                 create(store, key(1), NEW, durable=True)
 
         assert not store.integrity.repairing(lambda: store.exists(key(1)))
         store.upkeep()
-        assert stored_blocks(tmp_path) == 0 and records(store) == 0
-
-
-def records(store):
-    """How many checksum records the only disk has."""
-    return store._disks.open[0].sums._use(lambda db: len(db.execute("SELECT 1 FROM sums").fetchall())) or 0
-
-
-@pytest.mark.parametrize("cause", ["loss", "crash"])
-def test_the_scrub_drops_records_without_a_shard(tmp_path, monkeypatch, cause):
-    """Live, stale and uncommitted shards keep theirs, and so does a batch that is under way."""
-    disk, write = tmp_path / "disk", PackFiles.write
-
-    def batch(*indexes):
-        shards = [NewShard(key(1, index), BLOCK, [(0, memoryview(NEW))]) for index in indexes]
-        store.create_many(shards, {one.key: b"record" for one in shards})
-
-    monkeypatch.setattr(sums, "DROPS_AT_ONCE", 2)
-    with closing(thin_store(disk)) as store, monkeypatch.context() as patch:
-        batch(0, 1, 2)
-        store.retire(key(1, 1), 3)
-        store.sync_stale()
-        patch.setattr(PackFiles, "write", lambda *what: (store.integrity.verify(again=True), image(disk), write(*what)))
-        batch(3)
-        assert records(store) == 4
-    if cause == "loss":
-        os.truncate(packs(disk)[0], 4 * BLOCK)
-
-    with closing(thin_store(disk if cause == "loss" else tmp_path / "image")) as store:
-        store.integrity.release(store.integrity.findings())
-        create(store, key(1, 4), NEW)
-        store.save_checksums(key(1, 4), None, b"record")
-        monkeypatch.setattr(integrity, "BUILDING_NS_MAX", 0, raising=False)
-        store.integrity.verify(again=True)
-
-        assert records(store) == 4 and not store.exists(key(1, 3))
-        assert all(store.load_checksums(key(1, index), 3 if index == 1 else None) for index in (0, 1, 2, 4))
+        assert stored_blocks(tmp_path) == 0
 
 
 def test_a_replaced_shard_does_not_return_as_zeros(tmp_path):

@@ -1,36 +1,29 @@
 """Random operations on a thin store, with power losses in the middle of them, against a model.
 
-A power loss keeps the last commit of the index, and each block of a pack that was changed since its flush is old or new
-by chance. The model allows for each shard every state since its last durable one, block by block.
+The model allows for each shard every state since its last durable one, block by block. Only a block of a large write
+that was not acknowledged may be torn, and only a torn block may lack its checksum. ``crashes`` makes the images.
 """
 
 import logging
-import os
 import random
-import shutil
 from collections import Counter
 from contextlib import nullcontext
-from pathlib import Path
 
 import pytest
 
 from sheepdog.api import FileStore, StoreOptions
-from sheepdog.daemon.storage import crash_sums
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.journal_files import JournalFile
-from sheepdog.daemon.storage.recent_sums import RecentSums
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
 from sheepdog.model.ring import DiskRing
-from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.testing.kits.store import get, get_stale
-from sheepdog.toolkit.filestore import io
-from sheepdog_store_packs import building, disk, files, merging, reclaim, transfers
-from sheepdog_store_packs.files import OFFSET_MASK, PackFiles
+from sheepdog_store_packs import building, commits, disk, files, log, merging, reclaim, replay, writing
+from sheepdog_store_packs.blocks import Blocks
+from sheepdog_store_packs.checksums import SideFiles
+from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.layout import Name
 from sheepdog_store_packs.oid_filter import OidFilter
 
+from .crashes import SECTOR, Medium
 from .helpers import BLOCK, Flat, create, key, packs, snapshot, stored_blocks, thin_store
 
 logger = logging.getLogger(__name__)
@@ -40,66 +33,32 @@ KEYS = [key(vid, index) for vid in range(1, 6) for index in range(2)]
 EPOCH = 3
 
 
-class Cache:
-    """Remembers what the packs had at their last flush, and calls ``moment`` wherever the power can fail."""
-
-    def __init__(self, monkeypatch, moment):
-        self.unflushed = {}  # (path, offset) -> the block on the disk
-        self._named = set()  # files whose directory was flushed since they were created
-        self._moment = moment
-        self._wrap(monkeypatch, PackFiles, "write", lambda pack, at, data: self._changing(pack, at, len(data)))
-        self._wrap(monkeypatch, PackFiles, "punch", self._changing)
-        self._wrap(monkeypatch, PackFiles, "_write_stamp", lambda pack, at, _: self._changing(pack, at << 32, BLOCK))
-        self._wrap(monkeypatch, PackFiles, "remove")
-        self._wrap(monkeypatch, PackFiles, "_flush", after=self._flushed)
-        self._wrap(monkeypatch, Index, "commit")
-        self._wrap(monkeypatch, JournalFile, "append")
-        self._wrap(monkeypatch, io, "sync_directory", after=lambda path: self._named.update(Path(path).iterdir()))
-        monkeypatch.setattr(os, "fdatasync", lambda fd: None)  # the images stand for the disk
-
-    def _wrap(self, monkeypatch, owner, name, before=None, after=None):
-        real = getattr(owner, name)
-
-        def call(*arguments):
-            if before:
-                before(*arguments)
-            result = real(*arguments)
-            if after:
-                after(*arguments)
-            self._moment()
-            return result
-
-        monkeypatch.setattr(owner, name, call)
-
-    def _changing(self, pack_files, address, length):
-        path, offset = Path(pack_files.path(address >> 32)), address & OFFSET_MASK
-        with open(path, "rb") as file:
-            for at in range(offset - offset % BLOCK, offset + length, BLOCK):
-                self.unflushed.setdefault((path, at), os.pread(file.fileno(), BLOCK, at))
-
-    def _flushed(self, pack_files, pack):
-        path = Path(pack_files.path(pack))
-        self.unflushed = {place: block for place, block in self.unflushed.items() if place[0] != path}
-
-    def image(self, root, target, chance):
-        shutil.copytree(root, target, symlinks=True, ignore=shutil.ignore_patterns("*-shm", "reserve"))
-        for (path, at), block in sorted(self.unflushed.items()):
-            if path.is_relative_to(root) and path.exists() and chance.random() < 0.5:
-                with open(target / path.relative_to(root), "r+b") as file:
-                    os.pwrite(file.fileno(), block, at)
-        for path in packs(*root.iterdir()):
-            if path not in self._named and chance.random() < 0.5:
-                (target / path.relative_to(root)).unlink()
-
-
 class World:
-    def __init__(self, tmp_path, monkeypatch, seed, *, disks=1, loss_chance=0.0, thin=True, logged=False):
+    """With ``inline``, it prefers the methods of the event loop. With ``every``, it checks each possible crash."""
+
+    def __init__(
+        self,
+        tmp_path,
+        monkeypatch,
+        seed,
+        *,
+        disks=1,
+        loss_chance=0.0,
+        thin=True,
+        inline=False,
+        durable=True,
+        every=False,
+    ):
+        monkeypatch.setattr(writing, "LOGGED_BYTES_MAX", 2 * BLOCK)
+        monkeypatch.setattr(log, "BYTES_MIN", 4 * BLOCK)
+        monkeypatch.setattr(log, "LOG_BYTES", [4, 14, 64][seed % 3] * BLOCK)  # some records exceed the first ring
+        monkeypatch.setattr(log, "AHEAD_BYTES", 4 * BLOCK)
         monkeypatch.setattr(files, "PACK_BYTES", 48 * BLOCK)
         monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
         monkeypatch.setattr(OidFilter, "crowded", True)  # so that removed shards become new ones again
         monkeypatch.setattr(merging, "LAYERS_MIN", 2)
-        for module in (building, merging, transfers):
+        for module in (building, merging, writing):
             monkeypatch.setattr(module, "LAYERS_MAX", 4)
         monkeypatch.setattr(DiskRing, "disk_of", lambda _, oid: self._home(oid))
         self._seed = seed
@@ -108,44 +67,32 @@ class World:
         self._disks = disks
         self._loss_chance = loss_chance
         self._images = 0
-        self._image = None
+        self._crashes = []
         self._armed = False
+        self._every, self._durable, self._inline = every, durable, inline
         self.inline = Counter()  # of the creations that took the way without a worker thread
+        self.seen = Counter()
         self.thin = thin
-        self.cache = Cache(monkeypatch, self._moment)
+        self.targets = KEYS
+        self._large = set()  # the object indexes and blocks of the large writes since the last start
+        self.medium = Medium(monkeypatch, self._moment)
         self.states = {(one, epoch): [None] for one in KEYS for epoch in (None, EPOCH)}  # the last one is current
         self.root = tmp_path / "0"
         self.root.mkdir()
-        self._logged = logged
         self._open()
         self.packs.wipe()  # as a format does
 
     def _open(self):
-        """With ``logged``, the store is behind checksums and the small-write log, as in a sheep."""
         self.store = self.packs = FileStore(StoreOptions(tuple(map(str, self.paths))), Flat())
         if self.thin:
-            self.convert()
-        self.log = None
-        if self._logged:
-            (base := self.root / "base").mkdir(exist_ok=True)
-            sums = ChecksumFiles(str(base), durable=True)
-            recent = RecentSums(str(base), sums.run, sums.previous_run, root=str(base))
-            checked = checksummed(self.packs, sums, recent=recent)
-            self.log = SmallWriteLog(str(base), synced=True, size_bytes=2 << 20)
-            self.log.ends.wanted = lambda: True
-            if self._images % 2:  # as after kill -9, or after the file system was mounted again
-                crash_sums.restore(checked.checksums, self.packs, recent.left())
-            self.log.replay(checked, block_size_shift=22, sparse=True)
-            self.log.begin()
-            self.store = local(checked).with_small_writes(self.log)
+            self.convert(converting=False)
 
-    def convert(self):
+    def convert(self, converting=True):
         self.thin = True
-        self.store = self.packs = thin_store(self.paths, former=self.store)
+        options = StoreOptions(tuple(map(str, self.paths)), converting=converting)
+        self.store = self.packs = thin_store(options, former=self.store, durable=self._durable)
 
     def close(self):
-        if self.log and self.log.made:
-            self.log.made.close(remove=False)
         self.store.close()
 
     @property
@@ -157,10 +104,11 @@ class World:
         return str(random.Random(f"{self._seed} {self.root.name} {oid}").choice(self.paths))
 
     def _moment(self):
-        if self._armed and self._image is None and self.chance.random() < self._loss_chance:
+        if self._armed and (self._every or (not self._crashes and self.chance.random() < self._loss_chance)):
             self._images += 1
-            self._image = self._tmp_path / str(self._images)
-            self.cache.image(self.root, self._image, self.chance)
+            chance = self.chance if self._durable and self.chance.random() < 0.7 else None
+            logger.warning("image %d: %s", self._images, "power loss" if chance else "kill")
+            self._crashes.append(self.medium.image(self.root, self._tmp_path / str(self._images), chance))
 
     def read(self, name):
         try:
@@ -169,28 +117,53 @@ class World:
             return None
 
     def _restart_from_image(self):
-        logger.warning("power loss")
-        self.close()
-        self.root, self._image = self._image, None
-        self._open()
-        assert not self.packs.integrity.has_lost, "a power loss is no damage"
-        for name, allowed in self.states.items():
-            found = self.read(name)
-            assert self._is_possible(found, allowed), f"{name} is in no state that it has had since it was durable"
-            self.states[name] = [found]
+        while self._crashes:  # a start can be interrupted too
+            self.close()
+            self.medium.drop(self.root)
+            self.root, self._armed = self._crashes.pop(), self.chance.random() < 0.3
+            self._open()
+            self._armed = False
+        self.states = {name: [found] for name, found in self._verified().items()}
+        self._large.clear()
+        for (one, epoch), (found,) in self.states.items():
+            if found and not self.store.vouched(one, offset_bytes=0, length_bytes=SIZE, epoch=epoch):
+                if epoch is None:
+                    assert self.store.accept(one, self.store.stored_digest(one))  # as the scrub does
+                else:
+                    self.store.drop_stale(one, epoch)
+                    self.states[one, epoch] = [None]
 
-    def _is_possible(self, found, states):
-        if found is None:
-            return None in states
+    def _check_images(self):
+        running = self.root, self.store, self.packs
+        while self._crashes:
+            self.root = self._crashes.pop(0)
+            self._open()
+            self._verified()
+            self.packs._disks.close()
+            self.medium.drop(self.root)
+        self.root, self.store, self.packs = running
 
-        def had(at, length):
-            return any(state and state[at : at + length] == found[at : at + length] for state in states)
+    def _verified(self):
+        """The content of each version after a crash."""
+        self.seen["crashes"] += 1
+        assert not self.packs.integrity.has_lost, "a crash is no damage"
+        contents = {name: self.read(name) for name in self.states}
+        for name, found in contents.items():
+            (one, epoch), states = name, self.states[name]
+            assert found is not None or None in states, f"{name} is gone"
 
-        # A replay can undo a part of a later write that was not durable, so a logged block may mix two states.
-        return all(
-            had(at, BLOCK) or (self._logged and all(had(byte, 1) for byte in range(at, at + BLOCK)))
-            for at in range(0, SIZE, BLOCK)
-        )
+            def had(at, length, found=found, states=states):
+                return any(state and state[at : at + length] == found[at : at + length] for state in states)
+
+            for at in range(0, SIZE, BLOCK) if found else ():
+                known = self.store.vouched(one, offset_bytes=at, length_bytes=1, epoch=epoch)
+                if had(at, BLOCK):
+                    assert known, f"the intact block at {at} of {name} has lost its checksum"
+                else:
+                    torn = all(had(sector, SECTOR) for sector in range(at, at + BLOCK, SECTOR))
+                    assert torn and (one.oid & 1, at) in self._large, f"{name} has a wrong block at {at}"
+                    self.seen["torn"] += 1
+        return contents
 
     def step(self, operations=None, weights=(2, 14, 3, 6, 3, 2, 1, 1, 1, 1, 2, 2, 2)):
         operations = operations or [
@@ -199,11 +172,19 @@ class World:
         ]  # fmt: skip
         operation = self.chance.choices(operations, weights)[0]
         self._armed = True
-        one, flush = self.chance.choice(KEYS), self.chance.random() < 0.3
+        one, flush = self.chance.choice(self.targets), self.chance.random() < 0.3
         logger.warning("%s %x durable=%s", operation.__name__, one.oid, flush)  # shown when the test fails
         durable = operation(one, flush) or ()
+        for name in durable if not self._crashes else ():
+            del self.states[name][:-1]
+        if not self._crashes and not self._every:
+            self._moment()  # right after the acknowledgement
+        while self.medium.checkpoints and self.chance.random() < 0.5:
+            self.medium.checkpoints.pop()()
         self._armed = False
-        if self._image is not None:
+        if self._every:
+            self._check_images()
+        elif self._crashes:
             self._restart_from_image()
             return
         for name in durable:
@@ -221,7 +202,7 @@ class World:
     def span(self):
         unit = self.chance.choice([1, BLOCK])
         offset = self.chance.randrange(0, SIZE, unit)
-        return offset, min(SIZE - offset, self.chance.randrange(unit, 3 * BLOCK, unit))
+        return offset, min(SIZE - offset, self.chance.randrange(unit, self.chance.choice([3, 3, 9]) * BLOCK, unit))
 
     # Each operation returns the names that are durable afterwards.
 
@@ -229,7 +210,7 @@ class World:
         offset, length = self.span()
         data = self.chance.randbytes(length)
         self.becomes(one, (bytes(offset) + data).ljust(SIZE, b"\0"))
-        if self.log and self.store.log.try_create(self.store.checksums, one, data, offset, SIZE):
+        if self._inline and self.store.try_create(one, data, offset, SIZE):
             return self._made_inline("create", one, durable)
         create(self.store, one, data, SIZE, offset=offset, sparse=self.chance.random() < 0.8, durable=durable)
         return [(one, None)] * durable
@@ -244,11 +225,13 @@ class World:
         offset, length = self.span()
         data = bytes(length) if zeros else self.chance.randbytes(length)
         self.becomes(one, self.now(one)[:offset] + data + self.now(one)[offset + length :])
+        if not zeros and offset % BLOCK + length > writing.LOGGED_BYTES_MAX:
+            self._large.update((one.oid & 1, at) for at in range(offset & -BLOCK, offset + length, BLOCK))
         if zeros:
             self.store.discard(one, offset_bytes=offset, length_bytes=length, durable=durable)
         elif durable or not self.store.try_write(one, data, offset_bytes=offset):
             self.store.write(one, data, offset_bytes=offset, durable=durable)
-        return [(one, None)] * durable
+        return [(one, None)] * (durable or not self._durable)
 
     def discard(self, one, durable):
         return self.write(one, durable, zeros=True)
@@ -260,9 +243,7 @@ class World:
     def snapshot(self, one, durable):
         if source := self._sibling(one):
             self.becomes(one, self.now(source))
-            if self.log and self.store.log.try_share(
-                self.store.checksums, one, source, SIZE, self.store.summary(source)
-            ):
+            if self._inline and self.store.try_share(one, source, SIZE):
                 return self._made_inline("share", one, durable)
             snapshot(self.store, source, one, durable=durable)
             return [(one, None)] * durable
@@ -298,7 +279,7 @@ class World:
     def retire(self, one, durable):
         if self.now(one) is None:
             return None
-        self.becomes(one, self.now(one), EPOCH)
+        self.states[one, EPOCH] += self.states[one, None]  # a crash may undo its last writes
         self.becomes(one, None)
         self.store.retire(one, EPOCH)
         if durable:
@@ -309,7 +290,7 @@ class World:
         if self.now(one, EPOCH) is not None and self.now(one) is None:
             self.becomes(one, self.now(one, EPOCH))
             self.store.revive(one, EPOCH)
-            if not self.thin or self.packs.is_file(one):  # the two files are one, and change together
+            if not self.thin or not self.packs._disks.find(Name(*one)):  # the two files are one, and change together
                 self.purge(one, durable)
 
     def purge(self, one, durable):
@@ -319,7 +300,7 @@ class World:
 
     def exchange(self, one, durable):
         before, content = self.now(one), self.chance.randbytes(SIZE)
-        if staged := before and not self.log and self.store.stage(one, content, durable=True):
+        if staged := before and self.store.stage(one, content, durable=True):
             self.becomes(one, content)
             self.store.exchange(staged)
             if durable:
@@ -333,8 +314,6 @@ class World:
 
     def upkeep(self, one, durable):
         self.store.upkeep()
-        if self.log and self.log.made and self.log.made.ready(0) and durable:
-            self.log.made.empty()
 
     def relocate(self, one, durable):
         self.store.relocate(one)
@@ -382,12 +361,12 @@ def test_conversion(tmp_path, monkeypatch, seed):
     for one in world.store.misplaced():
         world.store.relocate(one)
 
-    assert not list(world.store.files.keys()) and not list(world.store.misplaced())
+    assert not list(world.store._files.keys()) and not list(world.store.misplaced())
     assert all(world.read(name) == states[-1] for name, states in world.states.items())
 
 
-def lose_power(tmp_path, monkeypatch, seed, steps=150):
-    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, loss_chance=0.04, logged=seed % 4 > 1)
+def lose_power(tmp_path, monkeypatch, seed, steps=150, **options):
+    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, loss_chance=0.02, inline=seed % 4 > 1, **options)
     for _ in range(steps):
         world.step()
     world.empty()
@@ -403,10 +382,48 @@ def test_power_loss(tmp_path, monkeypatch, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_kills_without_flushes(tmp_path, monkeypatch, seed):
+    """With ``-n``, each write survives a kill as soon as it has returned, and so does its checksum."""
+    lose_power(tmp_path, monkeypatch, seed, durable=False)
+
+
+def overwrite(world, steps):
+    for one in KEYS[:2]:
+        world.receive(one, True)
+        del world.states[one, None][:-1]
+    world.targets = KEYS[:3]
+    for _ in range(steps):
+        world.step([world.write, world.discard, world.snapshot, world.sync, world.upkeep], [30, 2, 1, 3, 1])
+    world.close()
+
+
+def lose_power_in_overwrites(tmp_path, monkeypatch, seed, steps=250):
+    overwrite(world := World(tmp_path, monkeypatch, seed, loss_chance=0.04), steps)
+    return world.seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(one, marks=pytest.mark.soak) for one in range(100, 130))])
+def test_power_loss_in_overwrites(tmp_path, monkeypatch, seed):
+    """Small, partial and large writes in place follow each other, with a ring of each size."""
+    assert lose_power_in_overwrites(tmp_path, monkeypatch, seed)["crashes"] > 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "durable"), [(0, True), (1, True), (0, False)])
+def test_a_crash_after_every_system_call(tmp_path, monkeypatch, seed, durable):
+    """The writes go around the ring several times, with checkpoints between them."""
+    overwrite(world := World(tmp_path, monkeypatch, seed, durable=durable, every=True), 24)
+
+    assert world.seen["crashes"] > 50
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("disks", [1, 2])
 def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     """The same holds where most creations are of new replicas, which the event loop makes by itself."""
-    world = World(tmp_path, monkeypatch, disks, disks=disks, loss_chance=0.02, logged=True)
+    world = World(tmp_path, monkeypatch, disks, disks=disks, loss_chance=0.02, inline=True)
     for _ in range(8):
         world.empty()
         for _ in range(25):
@@ -417,12 +434,12 @@ def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("logged", [False, True])
-def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, logged):
+@pytest.mark.parametrize("inline", [False, True])
+def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, inline):
     """The same holds where batches of removals leave their slots to later steps, and no slot is left at the end."""
     for name, value in (("SOON_MAX", 1), ("STEP_FAMILIES", 2), ("POSTPONE_ROOM_BYTES", 0)):
         monkeypatch.setattr(reclaim, name, value)
-    world, postponed = World(tmp_path, monkeypatch, 0, loss_chance=0.04, logged=logged), 0
+    world, postponed = World(tmp_path, monkeypatch, 0, loss_chance=0.04, inline=inline), 0
     operations = [world.create, world.snapshot, world.write, world.remove_many, world.reclaim, world.upkeep]
     for _ in range(120):
         world.step(operations, [8, 3, 3, 3, 3, 1])
@@ -437,7 +454,7 @@ def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, logged):
 
 
 def lose_power_in_merges(tmp_path, monkeypatch, seed):
-    world = World(tmp_path, monkeypatch, seed, loss_chance=0.03, logged=bool(seed % 2))
+    world = World(tmp_path, monkeypatch, seed, loss_chance=0.03, inline=bool(seed % 2))
     copy, merges = merging._copy, []
     monkeypatch.setattr(merging, "_copy", lambda *arguments: merges.append(1) or copy(*arguments))
     for one in KEYS[:2]:
@@ -455,23 +472,6 @@ def test_power_loss_with_merges(tmp_path, monkeypatch, seed):
     assert lose_power_in_merges(tmp_path, monkeypatch, seed) > 3
 
 
-def test_the_model_finds_a_merge_without_a_flush(tmp_path, monkeypatch):
-    """The new slot must be durable before the layouts name it."""
-
-    def merge(pack_disk, *arguments):
-        moved = merging.merge(pack_disk, *arguments)
-        if moved:
-            pack_disk._packs.clear()
-        return moved
-
-    monkeypatch.setattr(reclaim, "merge", merge)
-    with pytest.raises((AssertionError, ShardCorrupt)):
-        for seed in range(0, 20, 2):
-            (tmp_path / f"seed{seed}").mkdir()
-            with monkeypatch.context() as patch:
-                lose_power_in_merges(tmp_path / f"seed{seed}", patch, seed)
-
-
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(100, 120))
 def test_power_loss_with_more_seeds(tmp_path, monkeypatch, seed):
@@ -486,9 +486,46 @@ def test_merges_with_more_seeds(tmp_path, monkeypatch, seed):
     assert lose_power_in_merges(tmp_path, monkeypatch, seed)
 
 
-def commit_without_flush(monkeypatch):
-    put = disk.PackDisk.put
-    monkeypatch.setattr(disk.PackDisk, "put", lambda self, name, layout, flush=(): put(self, name, layout))
+def skip_flushes(monkeypatch, owner, method):
+    """While that method runs, packs are not flushed."""
+    real = getattr(owner, method)
+
+    def call(*arguments, **more):
+        with monkeypatch.context() as patch:
+            patch.setattr(PackFiles, "flush", lambda *_: None)
+            return real(*arguments, **more)
+
+    monkeypatch.setattr(owner, method, call)
+
+
+def merge_without_flush(monkeypatch):
+    skip_flushes(monkeypatch, merging, "_copy")
+    return lose_power_in_merges
+
+
+def layout_before_its_data(monkeypatch):
+    skip_flushes(monkeypatch, commits.LoggedDisk, "_write_record")
+
+
+def large_write_without_flush(monkeypatch):
+    skip_flushes(monkeypatch, commits.LoggedDisk, "_flush_intents")
+    return lose_power_in_overwrites
+
+
+def checkpoint_without_checksums(monkeypatch):
+    monkeypatch.setattr(SideFiles, "flush", lambda _: None)
+    return lose_power_in_overwrites
+
+
+def data_before_its_record(monkeypatch):
+    add = Blocks.add
+    monkeypatch.setattr(Blocks, "add", lambda blocks, change: (add(blocks, change), blocks.write([change])))
+    return lose_power_in_overwrites
+
+
+def replay_without_intents(monkeypatch):
+    monkeypatch.setattr(replay, "_examine", lambda *_: None)
+    return lose_power_in_overwrites
 
 
 def share_without_freezing(monkeypatch):
@@ -500,8 +537,9 @@ def reclaim_before_the_commit(monkeypatch):
 
     def run(self, families):
         with monkeypatch.context() as patch:
-            pending = self._disk.pending()
+            pending = self._disk.pending_shards()
             patch.setattr(Index, "members", lambda *asked: [row for row in members(*asked) if row[0] not in pending])
+            patch.setattr(self._disk, "earlier_rows", list)
             for family in families:
                 self._pass(*family)
         self._disk.commit()
@@ -509,59 +547,41 @@ def reclaim_before_the_commit(monkeypatch):
     monkeypatch.setattr(reclaim.Reclaimer, "run", run)
 
 
-@pytest.mark.parametrize("plant", [commit_without_flush, share_without_freezing, reclaim_before_the_commit])
+PLANTS = [
+    layout_before_its_data, merge_without_flush, share_without_freezing, reclaim_before_the_commit,
+    large_write_without_flush, checkpoint_without_checksums, data_before_its_record, replay_without_intents,
+]  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", PLANTS)
 def test_the_model_finds_a_broken_rule(tmp_path, monkeypatch, plant):
-    """Each of the three rules of the package is needed, and the model notices when it is broken."""
-    plant(monkeypatch)
+    """Each rule of the package is needed, and the model notices when it is broken."""
+    run = plant(monkeypatch) or lose_power
     with pytest.raises((AssertionError, ShardCorrupt)):
-        for seed in range(0, 160, 4):
+        for seed in range(2, 42, 4):
             (tmp_path / f"seed{seed}").mkdir()
             with monkeypatch.context() as patch:
-                lose_power(tmp_path / f"seed{seed}", patch, seed)
+                run(tmp_path / f"seed{seed}", patch, seed)
 
 
 @pytest.mark.parametrize("full", [False, True])
 def test_a_replacement_is_not_mixed_with_logged_writes(tmp_path, monkeypatch, full):
     """The index commits a new replica, or fails to make it, and then the power fails while the log has older writes."""
-    world = World(tmp_path, monkeypatch, 0, logged=True)
+    world = World(tmp_path, monkeypatch, 2)
     one, old, new = KEYS[0], b"old", b"\0\0\0new"
     create(world.store, one, b"", SIZE, durable=True)
-    world.log.made.empty()
     world.store.write(one, old, offset_bytes=0, durable=True)
 
     with monkeypatch.context() as patch, pytest.raises(StoreFull) if full else nullcontext():
         patch.setattr(PackFiles, "has_room", lambda *_: not full)
         create(world.store, one, new, SIZE)
-    world.packs.sync_stale()
-    world.cache.image(world.root, tmp_path / "image", world.chance)
+    world.store.purge_stale()
+    world.root = world.medium.image(world.root, tmp_path / "image", world.chance)
     world.close()
-    world.root = tmp_path / "image"
     world._open()
 
     assert world.read((one, None)) == (old if full else new).ljust(SIZE, b"\0")
-    world.close()
-
-
-def test_a_removed_replica_is_not_shared_again(tmp_path, monkeypatch):
-    """The power fails right after the index has committed the removal, and the logged source has other data by then."""
-    world = World(tmp_path, monkeypatch, 0, logged=True)
-    source, copy, remove = key(1), key(2), world.store.checksums.remove
-    create(world.store, source, b"old", SIZE, durable=True)
-    world.log.made.empty()
-    snapshot(world.store, source, copy, durable=True)
-    world.store.write(source, b"new", offset_bytes=0, durable=True)
-
-    def remove_and_lose_power(one):
-        remove(one)
-        world.cache.image(world.root, tmp_path / "image", world.chance)
-
-    monkeypatch.setattr(world.store.checksums, "remove", remove_and_lose_power)
-    world.store.remove(copy)
-    world.close()
-    world.root = tmp_path / "image"
-    world._open()
-
-    assert not world.store.exists(copy)
     world.close()
 
 

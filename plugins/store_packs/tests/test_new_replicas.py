@@ -2,8 +2,6 @@
 
 import random
 import shutil
-import threading
-from array import array
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -11,13 +9,14 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
+from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, TAIL_ENTRIES, JournalFile, replay
+from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, replay
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
@@ -26,37 +25,36 @@ from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
-from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.results import Result
 from sheepdog_store_packs import building, oid_filter
+from sheepdog_store_packs.commits import UNMARKED_MAX
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
+from sheepdog_store_packs.log import WriteLog
 from sheepdog_store_packs.reclaim import SOON_MAX
 
-from .helpers import BLOCK, create, key, open_plugin, snapshot, stored_blocks, thin_store
+from .helpers import BLOCK, create, key, killed, open_plugin, snapshot, stored_blocks, thin_store, use_small_files
 
 SIZE = 16 * BLOCK
 DATA = b"d" * BLOCK
+
+small_files = pytest.fixture(use_small_files, autouse=True)
 
 
 class Node:
     """The stores of a node, with a replica that has brought the packs and the log into use."""
 
-    def __init__(self, root, log_bytes=2 << 20):
+    def __init__(self, root):
         self.base, self.disk = root / "base", root / "disk"
         self.base.mkdir(parents=True, exist_ok=True)
         fresh = not self.disk.exists()
         self.packs = thin_store(self.disk)
         if fresh:
             self.packs.wipe()  # as a format does
-        self.files = ChecksumFiles(str(self.base), durable=True)
-        checked = checksummed(self.packs, self.files)
-        self.log = SmallWriteLog(str(self.base), synced=True, size_bytes=log_bytes)
-        self.log.replay(checked, block_size_shift=22, sparse=True)
-        self.log.begin()
-        self.store = local(checked).with_small_writes(self.log)
+        self.log = SmallWriteLog(str(self.base), synced=True, size_bytes=2 << 20)
+        self.store = LocalStore(self.packs).with_undo_log(self.log)
         create(self.store, key(999), DATA, SIZE, durable=True)
 
     def close(self):
@@ -88,60 +86,48 @@ def test_only_new(node):
 def test_a_new_replica_needs_no_query_and_no_flush(node, monkeypatch):
     """Neither a creation nor a copy-on-write calls anything that waits for the disk."""
     with monkeypatch.context() as patch:
-        for owner, name in ((Index, "_query"), (Index, "commit"), (PackFiles, "flush"), (JournalFile, "append")):
+        for owner, name in ((Index, "_query"), (Index, "commit"), (PackFiles, "flush"), (WriteLog, "append")):
             patch.setattr(owner, name, lambda *_, name=name: pytest.fail(f"{name} was called"))
-        assert node.store.log.try_create(node.store.checksums, key(1), b"abc", BLOCK + 5, SIZE)
-        assert node.store.log.try_share(node.store.checksums, key(2), key(1), SIZE, node.store.summary(key(1)))
+        assert node.packs.try_create(key(1), b"abc", BLOCK + 5, SIZE)
+        assert node.packs.try_share(key(2), key(1), SIZE)
 
     assert get(node.store, key(1)) == get(node.store, key(2)) == (bytes(BLOCK + 5) + b"abc").ljust(SIZE, b"\0")
 
 
 def test_replacements_are_freed_in_batches(node):
     """Small replicas are replaced inline, and ask for a reclaim. Without one, the inline way closes."""
-    assert all(node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE) for _ in range(4 * SOON_MAX + 1))
-    assert node.packs.reclaim_wanted and not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+    assert all(node.packs.try_create(key(1), DATA, 0, SIZE) for _ in range(4 * SOON_MAX + 1))
+    assert node.packs.reclaim_wanted and not node.packs.try_create(key(1), DATA, 0, SIZE)
 
     node.packs.reclaim()
 
     assert stored_blocks(node.disk) == 2 and not node.packs.reclaim_wanted
 
 
-def test_a_replica_with_logged_writes_is_not_replaced_inline(node):
-    """A replay could otherwise apply those writes to its successor."""
-    assert node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+def test_logged_writes_stay_with_their_replica(node, tmp_path):
+    """A replay does not apply them to its successor."""
+    assert node.packs.try_create(key(1), DATA, 0, SIZE)
     node.store.write(key(1), b"x", offset_bytes=0, durable=True)
+    assert node.packs.try_create(key(1), DATA, 0, SIZE)
+    node.store.sync([key(1)])
 
-    assert not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+    with closing(Node(killed(tmp_path / "node", tmp_path / "crashed"))) as again:
+        assert get(again.store, key(1), BLOCK) == DATA
 
 
 def test_what_exists_is_not_new_after_a_restart(tmp_path):
-    """A replica that only the index knows is never replaced inline, before or after the filter has been built."""
+    """A larger replica that only the index knows is never replaced inline, before or after the filter has been built."""
     first = Node(tmp_path)
-    create(first.store, key(1), DATA, SIZE, durable=True)
+    create(first.store, key(1), DATA * 8, SIZE, durable=True)
     first.close()
     shutil.rmtree(first.base)
     node = Node(tmp_path)
 
-    assert not node.store.log.try_create(node.store.checksums, key(1), b"x", 0, SIZE)
+    assert not node.packs.try_create(key(1), b"x", 0, SIZE)
     node.store.upkeep()
-    assert not node.store.log.try_create(node.store.checksums, key(1), b"x", 0, SIZE)
-    assert node.store.log.try_create(node.store.checksums, key(2), b"x", 0, SIZE)
+    assert not node.packs.try_create(key(1), b"x", 0, SIZE)
+    assert node.packs.try_create(key(2), b"x", 0, SIZE)
     node.close()
-
-
-def test_leftover_checksums_need_a_worker(node):
-    """The checksums of a replica that went with its disk must be removed durably before it is created again."""
-    node.files.save(key(1), Saved(SIZE, array("I", [7] * 16)))
-
-    assert not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
-
-
-def test_a_source_with_another_summary_is_not_shared(node):
-    """A replica that differs from the primary's does not become the start of a new one."""
-    assert not node.store.log.try_share(
-        node.store.checksums, key(1000), key(999), SIZE, node.store.summary(key(999)) ^ 1
-    )
-    assert not node.store.exists(key(1000))
 
 
 def test_a_failed_creation_leaves_nothing(node, monkeypatch):
@@ -152,11 +138,11 @@ def test_a_failed_creation_leaves_nothing(node, monkeypatch):
 
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
         patch.setattr(PackFiles, "write", refuse)
-        node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+        node.packs.try_create(key(1), DATA, 0, SIZE)
     node.store.upkeep()
 
     assert not node.store.exists(key(1)) and stored_blocks(node.disk) == 1
-    assert node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+    assert node.packs.try_create(key(1), DATA, 0, SIZE)
 
 
 def test_a_crowded_filter_is_replaced(monkeypatch, tmp_path):
@@ -176,16 +162,16 @@ def test_a_crowded_filter_is_replaced(monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_every_durable_change_has_a_durable_mark(tmp_path):
     """After each commit, its objects' marks have been flushed, or a replay finds the objects at the end of the log."""
-    node, chance = Node(tmp_path / "node", log_bytes=1 << 20), random.Random(0)
+    node, chance = Node(tmp_path / "node"), random.Random(0)
     unflushed, flushes = set(), []
-    node.store.log.flush_marks_with(lambda: (flushes.append(1), unflushed.clear()))
+    node.store.cover_marks(lambda: (flushes.append(1), unflushed.clear()))
     for step in range(60):
         keys = [key(step + 1, index) for index in range(chance.choice([1, 2, 8, 8, 40]))]
         unflushed.update(one.oid for one in keys)
         for one in keys:
             create(node.store, one, DATA if chance.random() < 0.3 else b"x", SIZE)
         if step % 20 == 19:
-            node.log.made.empty()
+            node.store.upkeep()
         node.store.sync(keys)
 
         assert unflushed <= tail_after_a_crash(node, tmp_path / f"replay{step}")
@@ -194,18 +180,15 @@ def test_every_durable_change_has_a_durable_mark(tmp_path):
 
 
 def tail_after_a_crash(node, directory):
-    log, store = SmallWriteLog(str(node.base), synced=True), thin_store(directory, durable=False)
-    log.replay(store, block_size_shift=22, sparse=True)
-    store.close()
-    return log.left.tail
+    with closing(thin_store(killed(node.disk, directory))) as store:
+        return store.unmarked()
 
 
 def test_the_start_marks_the_end_of_the_log(tmp_path):
     """A node whose newest marks were lost with the power has them again before the log is discarded."""
     node = Node(tmp_path)
     create(node.store, key(1), DATA, SIZE, durable=True)
-    node.log.made.close(remove=False)
-    node.store.close()
+    node.packs._disks.close()
     config, notes = SheepConfig(base=str(node.base), disks=(str(node.disk),)), FileNotes(str(node.base))
 
     stores = LocalStores(
@@ -217,13 +200,24 @@ def test_the_start_marks_the_end_of_the_log(tmp_path):
     assert FileNotes(str(node.base)).recall() == [key(1).oid, key(999).oid]
 
 
-def test_a_change_past_the_log_flushes_the_marks(node):
-    """A large write has no entry that could stand in for its mark."""
-    create(node.store, key(1), b"", SIZE, sparse=False)
-    flushes = []
-    node.store.log.flush_marks_with(lambda: flushes.append(1))
-    node.store.sync([key(1)])
+CHANGES = {
+    "large write": lambda store, one: store.write(one, DATA * 32, offset_bytes=0, durable=True),
+    "large creation": lambda store, one: create(store, one, DATA * 32, durable=True),
+    "discard": lambda store, one: store.discard(one, offset_bytes=0, length_bytes=BLOCK, durable=True),
+}
 
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_the_log_stands_in_for_a_mark_until_a_checkpoint(node, tmp_path, change):
+    """That also holds for the changes whose data is not in the log."""
+    create(node.store, key(1), DATA * 32)
+    node.store.upkeep()
+    flushes = []
+    node.store.cover_marks(lambda: flushes.append(1))
+
+    CHANGES[change](node.store, key(1))
+    assert not flushes and tail_after_a_crash(node, tmp_path / "replay") == {key(1).oid}
+    node.store.upkeep()
     assert flushes
 
 
@@ -233,16 +227,17 @@ def test_entries_wait_while_the_marks_cannot_be_flushed(node, tmp_path):
     def fail():
         raise StoreDeviceError("flushing the marks")
 
-    keys = [key(1, index) for index in range(TAIL_ENTRIES + 1)]
+    keys = [key(1, index) for index in range(UNMARKED_MAX)]
     for one in keys:
         create(node.store, one, b"x", SIZE)
-    node.store.log.flush_marks_with(fail)
+    node.store.cover_marks(fail)
     with pytest.raises(StoreDeviceError):
         node.store.sync(keys)
-    node.store.log.flush_marks_with(lambda: None)
+    node.store.cover_marks(lambda: None)
     node.store.sync(keys)
 
-    assert tail_after_a_crash(node, tmp_path / "replay") == {one.oid for one in keys[1:]}
+    with closing(thin_store(killed(node.disk, tmp_path / "replay"))) as again:
+        assert again.existing(keys) == set(keys)
 
 
 def revive(store, one):
@@ -269,7 +264,7 @@ def keeps_failed_shards():
 @pytest.mark.parametrize("moment", ["during its commit", "after its commit has failed"])
 @pytest.mark.parametrize("way", UNLOGGED)
 def test_no_entry_depends_on_a_replica_that_is_not_committed(node, tmp_path, monkeypatch, way, moment):
-    """Recovery makes a replica past the log. If a crash undid that, a replay would skip its copies and writes."""
+    """If a crash undid a replica that recovery has made, its copies and writes would be lost too."""
     create(node.store, key(1), DATA * 16, durable=True)
     node.store.retire(key(1), 3)
     node.store.sync_stale()
@@ -279,14 +274,14 @@ def test_no_entry_depends_on_a_replica_that_is_not_committed(node, tmp_path, mon
         node.store.write(written, b"new", offset_bytes=0, durable=True)
         shutil.copytree(tmp_path / "node", tmp_path / "crashed", ignore=shutil.ignore_patterns("reserve"))
 
-    def commit(disk):
+    def commit(*_):
         monkeypatch.undo()
         if written == key(2):
             snapshot(node.store, key(1), key(2))
             write_and_crash()
         raise StoreFull("no space")
 
-    monkeypatch.setattr(PackDisk, "commit", commit)
+    monkeypatch.setattr(PackDisk, "sync", commit)
     with pytest.raises(StoreFull):
         UNLOGGED[way](node.store, key(1))
     if written == key(1):
@@ -294,45 +289,6 @@ def test_no_entry_depends_on_a_replica_that_is_not_committed(node, tmp_path, mon
 
     with closing(Node(tmp_path / "crashed")) as again:
         assert get(again.store, written) == b"new" + (DATA * 16)[3:]
-
-
-def test_a_committed_revival_needs_no_further_flush(node):
-    """The node remembers nothing for each revived replica."""
-    node.store.retire(key(999), 3)
-    revive(node.store, key(999))
-
-    assert not node.store.log.count_unlogged([key(999)])
-
-
-def test_a_replacement_does_not_wait_for_later_entries(node, monkeypatch):
-    """They may need the file with its own entry, which is not emptied until the replica is made."""
-    node.store.write(key(999), b"x", offset_bytes=0, durable=True)
-    journal, add = node.log.made, node.log.made.add
-
-    def stalled(kind, *words, **more):
-        number = add(kind, *words, **more)
-        for _ in range(5):
-            add(kind, key(1), bytes(400 << 10))
-        return number
-
-    monkeypatch.setattr(journal, "add", stalled)
-    thread = threading.Thread(target=create, args=(node.store, key(999), DATA, SIZE), daemon=True)
-    thread.start()
-    thread.join(60)
-    stuck = thread.is_alive()
-    journal.close(remove=False)
-
-    assert not stuck
-
-
-def test_a_discard_after_logged_writes_flushes_the_marks(node):
-    """It flushes the replica at once, and has no entry that could stand in for its mark."""
-    flushes = []
-    node.store.log.flush_marks_with(lambda: flushes.append(1))
-    node.store.discard(key(999), offset_bytes=0, length_bytes=BLOCK, durable=False)
-    node.store.sync([key(999)])
-
-    assert flushes
 
 
 def receive(store, one):
@@ -350,7 +306,7 @@ def receive(store, one):
 def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatch, make, change):
     """The shard exists although its commit has failed. A replay would skip the write if a crash undid the shard."""
 
-    def refuse(_):
+    def refuse(*_, **__):
         raise StoreFull("no space")
 
     root, coded = tmp_path / "node", change == "erasure-coded write"
@@ -360,9 +316,13 @@ def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatc
     create(packs, one, DATA * 16, durable=True)
     packs.retire(one, 3)
     packs.sync_stale()
-    store = local(packs).with_small_writes(log) if coded else local(packs).with_journal(log)
+    store = (
+        LocalStore(packs).with_undo_log(log)
+        if coded
+        else LocalStore(packs).with_log(JournaledWrites(packs, packs, log))
+    )
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
-        patch.setattr(PackDisk, "commit", refuse)
+        patch.setattr(WriteLog, "append", refuse)
         make(store, one)
     if coded:
         record = Record(1, 1, 1, one, ((0, DATA[:3]),), ())

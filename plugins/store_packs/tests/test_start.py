@@ -8,29 +8,28 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.opening import LocalStores
-from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
-from sheepdog.errors import ObjectNotFound, ShardCorrupt
+from sheepdog.errors import ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.store import get
 
-from .helpers import BLOCK, OneLine, create, key, open_plugin, packs
+from .helpers import BLOCK, OneLine, create, key, open_plugin, packs, use_small_files
 
 BUSY, IDLE = key(1, 0), key(1, 1)
 BEFORE = b"a" * BLOCK + b"b" * BLOCK + b"c" * BLOCK
 AFTER = b"a" * BLOCK + b"B" * BLOCK + b"C" * BLOCK
 
+small_files = pytest.fixture(use_small_files, autouse=True)
+
 
 class Node:
-    def __init__(self, root, monkeypatch):
-        self.root, self.base, self.memory = root, root / "base", root / "base/shm"
-        self.memory.mkdir(parents=True)
-        (self.base / "obj").mkdir()
-        monkeypatch.setattr(opening, "RecentSums", lambda *words: RecentSums(*words, root=str(self.memory)))
+    def __init__(self, root):
+        self.root, self.base = root, root / "base"
+        self.log = self.base / "obj/packs/log"
+        (self.base / "obj").mkdir(parents=True)
         self._config = DiskConfig(ctime=7 << 32, copies=3, flags=ClusterFlag.THIN)
         StoreDirectory(str(self.base)).write_config(self._config)
         self.start()
@@ -52,14 +51,11 @@ class Node:
         shutil.rmtree(self.base)
         (self.root / "killed").rename(self.base)
 
-    def logs(self):
-        return [path for path in self.base.glob("strip_log[01]") if b"B" * BLOCK in path.read_bytes()]
-
 
 @pytest.fixture
-def node(tmp_path, monkeypatch):
+def node(tmp_path):
     """It was killed after two acknowledged writes to one of its two shards."""
-    node = Node(tmp_path, monkeypatch)
+    node = Node(tmp_path)
     for one in (IDLE, BUSY):
         create(node.store, one, BEFORE if one == BUSY else b"idle", durable=True)
     node.stop()
@@ -83,11 +79,11 @@ def test_a_crash_alone_is_no_damage(node):
     replace_block(node, b"C" * BLOCK, b"c" * BLOCK)
     node.start()
 
-    assert get(node.store, BUSY) == AFTER and not node.stores.has_lost and not node.stores.corrupt
+    assert get(node.store, BUSY) == AFTER and not node.stores.has_lost and not node.stores.is_outdated
 
 
 def test_a_busy_shard_keeps_its_checksums(node):
-    """It had no checksum file at the crash, and a wrong block must not get a new checksum."""
+    """A wrong block must not get a new checksum."""
     replace_block(node, b"a" * BLOCK, b"a" * 9 + b"x")
     node.start()
 
@@ -111,7 +107,7 @@ def test_a_replayed_exchange_is_no_damage(node, committed):
     node.start()
 
     assert get(node.store, shard) == AFTER
-    assert node.store.checked.known(shard) == committed
+    assert node.store.known(shard)
 
 
 def flip_first_write(path):
@@ -119,31 +115,64 @@ def flip_first_write(path):
         os.pwrite(file.fileno(), b"x", file.read().index(b"B" * BLOCK))
 
 
-@pytest.mark.parametrize("power_loss", [False, True])
-@pytest.mark.parametrize(
-    "damage",
-    [os.unlink, flip_first_write, lambda path: os.truncate(path, 600), lambda path: (path.unlink(), path.mkdir())],
-)
-def test_a_damaged_log_gives_no_old_data(node, damage, power_loss):
-    """The shard that has lost an acknowledged write fails its checksums, also after another restart."""
-    replace_block(node, b"C" * BLOCK, b"c" * BLOCK)
-    damage(*node.logs())
-    for path in node.memory.iterdir() if power_loss else ():
-        shutil.rmtree(path)
+DAMAGES = {
+    "missing": os.unlink,
+    "wrong bit": flip_first_write,
+    "cut": lambda path: os.truncate(path, 600),
+    "last record": lambda path: os.truncate(path, path.read_bytes().index(b"C" * BLOCK)),
+    "header": lambda path: path.write_bytes(bytes(BLOCK) + path.read_bytes()[BLOCK:]),
+    "directory": lambda path: (path.unlink(), path.mkdir()),
+    "end missing": lambda path: path.with_name("log.end").unlink(),
+    "end damaged": lambda path: path.with_name("log.end").write_bytes(b"x" * 16),
+}
 
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_damaged_log_makes_all_shards_outdated(node, damage):
+    """That outlasts a restart, until the node has marked them stale."""
+    DAMAGES[damage](node.log)
+
+    for _ in range(2):
+        node.start()
+        assert node.stores.has_lost and node.stores.is_outdated and get(node.store, IDLE) == b"idle"
+        node.stop()
     node.start()
-    assert node.stores.has_lost and [error.oid for error in node.stores.corrupt] == [BUSY.oid]
+    node.store.integrity.clear_outdated()
+    node.kill()
+    node.start()
+
+    assert not node.stores.is_outdated
+
+
+@pytest.mark.parametrize("damage", ["missing", "header", "directory", "end missing", "end damaged"])
+def test_a_log_is_not_needed_after_a_clean_stop(node, damage):
+    """The node makes a new one."""
+    node.start()
     node.stop()
+    DAMAGES[damage](node.log)
+
     node.start()
 
-    assert get(node.store, IDLE) == b"idle"
-    with pytest.raises((ShardCorrupt, ObjectNotFound)):
-        get(node.store, BUSY)
+    assert not node.stores.has_lost and get(node.store, BUSY) == AFTER and node.store.known(BUSY)
+
+
+@pytest.mark.parametrize("damage", ["missing", "cut", "end missing"])
+def test_a_log_that_is_damaged_in_use_is_replaced(node, damage):
+    """The next upkeep notices it, and a later kill loses nothing."""
+    node.start()
+    DAMAGES[damage](node.log)
+    node.store.upkeep()
+    node.store.write(BUSY, b"z" * BLOCK, offset_bytes=0, durable=True)
+    node.kill()
+
+    node.start()
+
+    assert not node.stores.has_lost and get(node.store, BUSY) == b"z" * BLOCK + AFTER[BLOCK:]
 
 
 def test_an_older_copy_of_the_log_is_not_replayed(node, tmp_path):
     """It would undo later writes."""
-    (path,) = node.logs()
+    path = node.log
     shutil.copy(path, tmp_path / "older")
     node.start()
     node.store.write(BUSY, b"z" * BLOCK, offset_bytes=BLOCK, durable=True)

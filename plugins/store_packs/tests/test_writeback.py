@@ -1,4 +1,4 @@
-"""A background flush sends its pages to the disk in small steps."""
+"""A checkpoint sends its pages to the disk in small steps."""
 
 from unittest.mock import Mock
 
@@ -16,7 +16,8 @@ KEYS = [key(1, index) for index in range(12)]
 def store(tmp_path):
     made = thin_store(tmp_path)
     for one in KEYS:
-        create(made, one, b"a" * BLOCK, 16 * BLOCK)
+        create(made, one, b"a" * 2 * BLOCK, 16 * BLOCK)
+    made.sync(KEYS)
     yield made
     made.close()
 
@@ -35,18 +36,23 @@ def steps(monkeypatch):
     return seen
 
 
+def write_out(store, hurried=lambda: False):
+    (disk,) = store._disks.open
+    writeback.write_gradually(disk.files, disk.blocks.changed_slots(), hurried)
+
+
 def test_each_shard_goes_out_once(store, steps):
-    """The steps are even, and a shard that is gone does no harm."""
-    store.write_out([*KEYS, key(2)], lambda: False)
+    """The steps are even, and have only the changed part of each shard."""
+    write_out(store)
 
     assert [len(step) for step in steps] == [3, 3, 3, 3]
     assert len({one for step in steps for one in step}) == len(KEYS)
-    assert {length for step in steps for _, length in step} == {16 * BLOCK}
+    assert {length for step in steps for _, length in step} == {2 * BLOCK}
 
 
 def test_a_hurry_leaves_the_rest_to_the_flush(store, steps):
     """A writer must not wait for the pauses."""
-    store.write_out(KEYS, lambda: len(steps) == 2)
+    write_out(store, lambda: len(steps) == 2)
 
     assert len(steps) == 2
 
@@ -56,7 +62,7 @@ def test_a_slow_step_is_followed_by_a_pause(store, steps, monkeypatch):
     clock = Mock(monotonic=Mock(side_effect=[0, 0.004, 0, 0.00001, 0, 3, 0, 0]))
     monkeypatch.setattr(writeback, "time", clock)
 
-    store.write_out(KEYS, lambda: False)
+    write_out(store)
 
     assert [call.args[0] for call in clock.sleep.call_args_list] == [0.004, writeback.PAUSE_MAX_S]
 
@@ -66,17 +72,17 @@ def test_the_flush_still_hears_of_errors(store, monkeypatch):
     waited, flushed = set(), set()
     with monkeypatch.context() as patch:
         patch.setattr(io, "_libc", Mock(sync_file_range=lambda fd, *_: waited.add(fd)))
-        store.write_out(KEYS, lambda: False)
+        write_out(store)
     monkeypatch.setattr("os.fdatasync", flushed.add)
-    store.sync(KEYS)
+    store._disks.open[0].checkpoint()
 
     assert waited and flushed and not waited & flushed
 
 
 def test_flushed_packs_are_left_alone(store, steps):
     """No descriptor would be open to hear of an error."""
-    store.sync(KEYS)
+    store._disks.open[0].commit()
 
-    store.write_out(KEYS, lambda: False)
+    write_out(store)
 
     assert not any(steps)
