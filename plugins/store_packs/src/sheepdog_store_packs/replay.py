@@ -2,20 +2,20 @@
 
 Addresses are never reused, so the last entry for a block decides, whichever shards refer to the block by now. An
 intent without its ``FLUSHED`` belongs to a write that was in flight. Each of its blocks may have the old content, the
-new one, or sectors of both. Only in the last case is its checksum unknown.
+new one, or sectors of both. Only in the last case is its checksum unknown, unless the log has the old content.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of
 from sheepdog_store_packs.constants import BLOCK_BYTES, block_count
-from sheepdog_store_packs.layout import LIVE
+from sheepdog_store_packs.layout import LIVE, runs_of
 from sheepdog_store_packs.log_format import Record
 
 Stored: TypeAlias = Callable[[int, int], tuple[memoryview, "array[int]"]]
@@ -96,6 +96,16 @@ def blocks_of(records: Sequence[Record], rows: Batch, stored: Stored) -> BlockRe
     return replay
 
 
+def outcomes(replay: BlockReplay) -> Iterator[BlockChange]:
+    """What the interrupted intents have left in the packs. Once that is logged, a later replay need not examine it."""
+    for intent in replay.interrupted:
+        slot = replay.slots[intent.slot]
+        blocks = range(intent.first, intent.first + len(intent.sums))
+        for first, end in runs_of(b for b in blocks if b in slot.sums and b not in slot.data and b not in slot.punched):
+            sums = array("I", map(slot.sums.__getitem__, range(first, end)))
+            yield BlockChange(Kind.STORED, 0, intent.slot, first, end - first << 12, sums)
+
+
 def _examine(slot: SlotReplay, intent: BlockChange, stored: Stored) -> None:
     content, saved = stored(intent.slot + (intent.first << 12), intent.length)
     for block, (found, new, old) in enumerate(
@@ -104,5 +114,5 @@ def _examine(slot: SlotReplay, intent: BlockChange, stored: Stored) -> None:
         if found == new:
             slot.sums[block] = new
             slot.supersede(range(block, block + 1))
-        elif found != slot.sums.get(block, old):
+        elif block not in slot.data and found != slot.sums.get(block, old):
             slot.sums[block] = UNKNOWN

@@ -226,6 +226,7 @@ class OpenedDisk(LoggedDisk):
         if self.durable:  # a killed process may have left their data in the page cache
             with suppress(StoreDamaged):
                 files.flush({intent.slot >> 32 for intent in outcome.interrupted})
+        self.add_changes((one for one in replay.outcomes(outcome) if files.has_slot(one.slot)), flushed=True)
         self.unmarked = replay.unmarked(records) | {intent.oid for intent in outcome.interrupted}
 
     def _stored(self, address: int, length: int) -> tuple[memoryview, array[int]]:
