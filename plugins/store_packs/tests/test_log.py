@@ -253,3 +253,23 @@ def test_a_checkpoint_flushes_the_data_before_it_saves_the_checksums(store, monk
     disk.seal()
 
     assert dirty == [set()]
+
+
+def test_accepting_a_shard_during_a_large_write(store, disk, monkeypatch):
+    """The new checksums must not be in the log before the pack has their data."""
+    store.doubt(ONE)
+    store.write(ONE, LARGE[BLOCK:], offset_bytes=0, durable=False)
+    images, append = [], WriteLog.append
+
+    def append_and_kill(*what, **more):
+        appended = append(*what, **more)
+        images.append(killed(disk, disk.with_name(str(len(images)))))
+        return appended
+
+    with monkeypatch.context() as patch:
+        patch.setattr(WriteLog, "append", append_and_kill)
+        assert store.accept(ONE, store.stored_digest(ONE))
+
+    for image in images:
+        with closing(thin_store(image)) as again:
+            assert again.bad_blocks(ONE) == []

@@ -53,19 +53,13 @@ def share(
 ) -> None:
     """Gives ``name`` the source's content in the same blocks, in place of its ``former`` layout."""
     import_checksums(disk, source_name, source, final=True)
-    _complete_writes(disk, source_name)
+    disk.complete_writes(source_name.oid)
     with disk.lock:
         _freeze(disk, source_name, source, source.private)
         source.shared = source.used
         layout = source.compacted()
         layout.serial, layout.reserved = disk.new_serial(), reserved
         replace(disk, name, layout, former)
-
-
-def _complete_writes(disk: PackDisk, name: Name) -> None:
-    """Flushes the shard's large writes in flight. A crash could undo them, also for a shard that shares the blocks."""
-    if name.oid in disk.intents:
-        disk.sync((name.oid,))
 
 
 def _freeze(disk: PackDisk, name: Name, layout: Layout, layers: frozenset[int]) -> None:
@@ -273,7 +267,7 @@ class _Builder:
     def publish(self, former: Layout | None, syncs: bool) -> None:
         disk, layout = self._disk, self.layout
         for name, _ in self._relatives if self._layer_of else ():
-            _complete_writes(disk, name)
+            disk.complete_writes(name.oid)
         packs = {change.slot >> 32 for change in self._changes if change.kind is Kind.STORED}
         if flushed := syncs and disk.durable and bool(packs):
             disk.files.flush(packs)  # here, so that the append need not make other writers wait for it

@@ -190,6 +190,11 @@ class LoggedDisk:
             self._flush_intents(large)
         self.disk.refuse_if_lost()
 
+    def complete_writes(self, oid: int) -> None:
+        """Flushes the object's large writes in flight, before a change that a crash must not keep without them."""
+        if oid in self.intents:
+            self.sync((oid,))
+
     def _append(self, *, urgent: bool = False) -> None:
         """:param urgent: the record may use the reserve of a full disk."""
         self._check()
@@ -376,10 +381,11 @@ class LoggedDisk:
                 position, packs = self._applied, self.blocks.begin_checkpoint() | self.files.dirty()
             if self.durable and position.number >= self.log.header.first:
                 self.flush_marks()  # the records that have stood in for them are about to go
-            self.blocks.save()
             packs -= self._commit_logged(durable, seal=seal)
             if durable:
                 self.files.flush(packs)
+            self.blocks.save()  # only now, because the replay of an intent needs the old checksum of an old block
+            if durable:
                 self.files.side.flush()
             try:
                 self.log.advance(position, self._header(self.log.header))

@@ -43,6 +43,7 @@ def accept(disk: PackDisk, name: Name, layout: Layout, digest: bytes) -> bool:
     if sha1.digest() != digest:
         return False
     if found != stored:
+        disk.complete_writes(name.oid)
         runs = [run for run in _runs(layout) if found[run[0] : run[1]] != stored[run[0] : run[1]]]
         if disk.durable:  # a process that was killed may have left the data in the page cache
             disk.files.flush({layout.slots[layer] >> 32 for _, _, layer in runs})
