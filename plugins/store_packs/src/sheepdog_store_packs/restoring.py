@@ -112,15 +112,16 @@ class OpenedDisk(LoggedDisk):
         try:
             self._open(verify=False)
         except StoreDamaged:
-            self.alarm = Alarm()
-            self._open(verify=True)
+            fault, self.alarm = self.alarm.about_index.partition(" is damaged: ")[2], Alarm()
+            self._open(verify=True, fault=fault)
         self.index.reserve.fill()
 
-    def _open(self, *, verify: bool) -> None:
+    def _open(self, *, verify: bool, fault: str = "") -> None:
         disk, directory = self.disk, self.directory
         try:
             os.makedirs(directory, DIRECTORY_MODE, exist_ok=True)
-            prepare = partial(salvage.prepare, directory, expected=attribute_of(disk.path) is not None, verify=verify)
+            expected = attribute_of(disk.path) is not None
+            prepare = partial(salvage.prepare, directory, expected=expected, verify=verify, fault=fault)
             self.verified = Reserve(directory).use(prepare)
             """The whole index has been verified since the start."""
             file_io.sync_directory(directory)

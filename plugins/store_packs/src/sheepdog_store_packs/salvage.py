@@ -38,11 +38,12 @@ OUTDATED = "outdated"  # an empty file, from the loss of a log until the node ha
 _UNFINISHED, _FINISHED = "index.tmp", "index.new"
 
 
-def prepare(directory: str, *, expected: bool, verify: bool) -> bool:
+def prepare(directory: str, *, expected: bool, verify: bool, fault: str = "") -> bool:
     """Gives the directory a current index of the present format. Returns whether all of it has been verified.
 
     :param expected: the disk has had an index.
     :param verify: verifies a large index too.
+    :param fault: what is known to be wrong with it. Reading may not reveal that.
     :raises OSError: the disk fails, or has no space for a new index.
     :raises ConfigError: the index has a newer format.
     """
@@ -53,7 +54,6 @@ def prepare(directory: str, *, expected: bool, verify: bool) -> bool:
         lost = expected or bool(pack_numbers(directory))
         rewrite(directory, None, f"{path} is missing" if lost else "")
         return True
-    fault = ""
     for attempt in attempts(path):
         with attempt as found:
             why = why_unusable(directory, found)
