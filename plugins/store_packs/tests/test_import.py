@@ -190,7 +190,7 @@ def test_a_lost_side_file_ends_the_import(upgraded, damage):
     """It had the checksum of a write, in whose place the saved one would be imported again."""
     with upgraded.open() as store:
         use(store)
-    damage(*upgraded.disk.glob("packs/*.sums"))
+    damage(min(upgraded.disk.glob("packs/*.sums")))
 
     with upgraded.open() as store:
         assert get(store, WRITTEN) == CHANGED

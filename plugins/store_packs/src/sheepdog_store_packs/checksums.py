@@ -107,6 +107,7 @@ class SideFiles:
         self._open: dict[int, Ticket] = {}
         self._open_max = open_files_max()
         self._dirty: dict[int, Ticket] = {}
+        self._sizes: dict[int, int] = {}  # that the files are known to have had
         self._named = False  # a name has changed since the last flush
         self._nowait = True
         self._names = threading.RLock()  # held briefly, while a file is opened, created or removed
@@ -166,7 +167,7 @@ class SideFiles:
     def reserve(self, pack: int, length: int) -> None:
         """Allocates the space for a pack of that length if it can, so that a checkpoint does not lack it."""
         with suppress(OSError):
-            self._prepare(pack, position_of(length))
+            self._dirty[pack] = self._prepare(pack, position_of(length))
 
     def _prepare(self, pack: int, size: int) -> Ticket:
         """The file that has this name now, with at least that size. :raises OSError: it cannot be made."""
@@ -174,8 +175,8 @@ class SideFiles:
         with self._names:
             ticket = new_ticket(path, os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE))
             status, former = os.fstat(ticket.fd), self._open.get(pack)
-            if former is not None and not os.path.samestat(status, os.fstat(former.fd)):
-                self.losses += 1
+            replaced = former is not None and not os.path.samestat(status, os.fstat(former.fd))
+            self.losses += replaced or status.st_size < self._sizes.get(pack, 0)
             self._open[pack] = ticket
             if not status.st_size:
                 self._named = True
@@ -183,6 +184,7 @@ class SideFiles:
             if status.st_size < size:
                 file_io.reserve_range(ticket.fd, status.st_size, size - status.st_size)
                 os.ftruncate(ticket.fd, size)
+            self._sizes[pack] = max(size, status.st_size)
         return ticket
 
     def write(self, runs: Mapping[int, Buffer], packs: Mapping[int, Pack]) -> None:
@@ -224,7 +226,9 @@ class SideFiles:
                 self._named |= named
                 trouble = self._disk.trouble if error.errno in BUSY else self._disk.lose
                 raise trouble(error, f"flushing the checksums in {self._directory}") from error
-            self._dirty.clear()
+            for pack, ticket in dirty.items():
+                if self._dirty.get(pack) is ticket:
+                    self._dirty.pop(pack, None)
 
     # ---- freeing and damage
 
@@ -240,6 +244,7 @@ class SideFiles:
         with self._names:
             self._open.pop(pack, None)
             self._dirty.pop(pack, None)
+            self._sizes.pop(pack, None)
             self._named = True
             try:
                 remove_path(path)
@@ -269,18 +274,20 @@ class SideFiles:
             self.remove(pack)
         self.flush()
 
-    def check(self, packs: Mapping[int, Pack]) -> bool:
-        """Removes the files that are damaged. Returns whether each pack has a complete one."""
-        complete = True
-        for pack, known in packs.items():
+    def check(self, packs: Iterable[int]) -> None:
+        """Removes the files that are damaged, and counts those that have vanished or shrunk since the start."""
+        for pack in packs:
             path = side_path(self._directory, pack)
-            try:
-                if is_foreign(path, pack):
-                    self._give_up(pack, "it is damaged")
-                complete &= os.stat(path).st_size >= position_of(known.length)
-            except FileNotFoundError:
-                complete = False
-            except OSError as error:
-                self._give_up(pack, error)
-                complete = False
-        return complete
+            with self._names:
+                try:
+                    if is_foreign(path, pack) or (size := os.stat(path).st_size) < self._sizes.get(pack, 0):
+                        self._give_up(pack, "it is damaged")
+                    else:
+                        self._sizes[pack] = size
+                except OSError as error:
+                    if pack in self._sizes or not isinstance(error, FileNotFoundError):
+                        self._give_up(pack, error)
+
+    def covers(self, lengths: Mapping[int, int]) -> bool:
+        """Whether each of these packs has a file for that length, as far as ``check`` has seen."""
+        return all(self._sizes.get(pack, 0) >= position_of(length) for pack, length in lengths.items())

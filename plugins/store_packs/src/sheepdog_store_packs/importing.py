@@ -81,28 +81,31 @@ def remove_unless_current(directory: str) -> None:
         file_io.sync_directory(directory)
 
 
+def outdate_database(directory: str) -> None:
+    """Makes release 1.3 take the database for outdated, because changes no longer drop its records.
+
+    :raises OSError: that has failed.
+    """
+    if os.path.lexists(os.path.join(directory, FILE)):
+        fd = os.open(os.path.join(directory, END_FILE), os.O_WRONLY | os.O_CREAT, FILE_MODE)
+        try:
+            os.pwrite(fd, _END.pack(*numbers_record(_flushed_drops(directory) + OUTDATED)), 0)
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+        file_io.sync_directory(directory)
+
+
 class SavedRecords:
     """The records of one disk during the import. Thread-safe."""
 
     def __init__(self, directory: str, decode: SavedChecksums | None) -> None:
-        """Makes release 1.3 take the database for outdated, because changes no longer drop its records.
-
-        :raises OSError: that has failed.
-        """
-        self._directory = directory
         self._decode = decode
         self.can_decode = decode is not None
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._imported: set[int] = set()
         if os.path.lexists(path := os.path.join(directory, FILE)):
-            fd = os.open(os.path.join(directory, END_FILE), os.O_WRONLY | os.O_CREAT, FILE_MODE)
-            try:
-                os.pwrite(fd, _END.pack(*numbers_record(_flushed_drops(directory) + OUTDATED)), 0)
-                os.fsync(fd)
-            finally:
-                os.close(fd)
-            file_io.sync_directory(directory)
             with suppress(*ERRORS):
                 self._connection = open_database(path, "mode=rw")
 

@@ -50,13 +50,14 @@ class PackIntegrity(Integrity):
         return any(disk.alarm.reason for disk in self._disks.open)
 
     def check(self) -> None:
-        """Raises the alarm of each disk with a missing, short or replaced file. Costs one ``stat`` for each file."""
+        """Raises the alarm of each disk with a missing, short or replaced file. Opens only the side files."""
         for disk in self._disks.open:
             with disk.without_commits():
                 if not disk.alarm.reason:
                     with suppress(StoreDamaged):
                         disk.index.check_files()
                     disk.files.check()
+                    disk.files.side.check(list(disk.files.packs))
             self._list_kept(disk)
 
     def verify(self, *, again: bool) -> None:

@@ -195,15 +195,21 @@ class OpenedDisk(LoggedDisk):
     def _open_checksums(self, header: Header | None, *, valid: bool) -> None:
         side, packs, has_shards = self.files.side, self.files.packs, not self.index.is_empty()
         side.remove_all([pack for pack in side.numbers() if not (valid and os.path.lexists(self.files.path(pack)))])
-        complete = side.check(packs)
+        side.check(packs)
+        complete = side.covers({pack: one.length for pack, one in packs.items()})
         self._unknown = not complete or (bool(packs) and (header is None or header.unknown))
         self._doubts = self.doubts
         self._close_saved()
         if not valid and has_shards:
             logger.info("%s: taking over the checksums of the former release in the background", self.disk.path)
             importing.remove_unless_current(self.directory)
-        if (header is not None and header.importing and not side.losses) if valid else has_shards:
-            self.saved = Reserve(self.directory).use(lambda: SavedRecords(self.directory, self._saved_checksums))
+        committed = {pack: length for pack, length in self._lengths.items() if os.path.lexists(self.files.path(pack))}
+        if not valid and has_shards:  # from now on, a missing side file is a lost one
+            for pack, length in committed.items():
+                side.reserve(pack, length)
+            side.flush()
+        if (header is not None and header.importing and side.covers(committed)) if valid else has_shards:
+            self.saved = SavedRecords(self.directory, self._saved_checksums)
         else:
             importing.remove_database(self.directory)
 
@@ -247,6 +253,8 @@ class OpenedDisk(LoggedDisk):
             self._create_log(None if left.damage else left.header)
         self._set_attribute(IN_USE)
         self.index.set_format(FORMAT_IN_USE)
+        if self.saved is not None:  # last, because the start after an earlier crash would not trust the database
+            Reserve(self.directory).use(partial(importing.outdate_database, self.directory))
 
     def _create_log(self, former: Header | None) -> None:
         """:param former: the header of the present log, if that is intact and empty."""

@@ -100,6 +100,8 @@ def import_checksums(disk: PackDisk, name: Name, layout: Layout, *, final: bool 
                     if not present[at]
                 }
         disk.files.side.write(runs, disk.files.packs)
+    if final and disk.durable:
+        disk.files.side.flush()  # after a power loss, the source may no longer name these blocks
     saved.imported(layout)
 
 
