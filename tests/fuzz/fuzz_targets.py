@@ -19,6 +19,7 @@ import struct
 import sys
 import tempfile
 import zlib
+from array import array
 from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
@@ -29,7 +30,7 @@ if __name__ == "__main__":
     import atheris
 
     OURS = ["sheepdog", "sheepdog_cli", "sheepdog_backup", "sheepdog_frontend_http", "sheepdog_frontend_nbd"]
-    OURS += ["sheepdog_frontend_nvme", "sheepdog_frontend_rest"]
+    OURS += ["sheepdog_frontend_nvme", "sheepdog_frontend_rest", "sheepdog_store_packs"]
     instrumented = atheris.instrument_imports(include=OURS)
 else:
     instrumented = nullcontext()
@@ -49,7 +50,7 @@ with instrumented:
         StoreOptions,
     )
     from sheepdog.contracts.store import ShardKey
-    from sheepdog.daemon.storage import journal_files, recent_sums
+    from sheepdog.daemon.storage import journal_files
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
     from sheepdog.testing import nvme_host
@@ -71,8 +72,10 @@ with instrumented:
     from sheepdog_frontend_nbd.negotiation import Negotiation
     from sheepdog_frontend_nvme import admission, options
     from sheepdog_frontend_nvme.target import Target
-    from sheepdog_store_packs import records
-    from sheepdog_store_packs.layout import Layout
+    from sheepdog_store_packs import log_format, records, replay
+    from sheepdog_store_packs.changes import Batch, BlockChange, Kind
+    from sheepdog_store_packs.layout import Layout, Name
+    from sheepdog_store_packs.log import WriteLog
     from sheepdog_store_packs.offline import PackedDisk
     from sheepdog_store_packs.stamps import Stamp
     from sheepdog_store_packs.store import PackedStore
@@ -387,7 +390,7 @@ class Flat(FileLayout):
 
 
 def open_packs(disk):
-    return PackedStore(FileStore(options := StoreOptions((str(disk),)), Flat()), options)
+    return PackedStore(FileStore(options := StoreOptions((str(disk),)), Flat()).disk_set, options)
 
 
 @cache
@@ -403,11 +406,12 @@ def crashed_disk():
         )
         for key in some:
             store.create(key, contents[key], offset_bytes=0, size_bytes=5000, sparse=True, durable=True)
+            store._disks.open[0].commit()
         shutil.rmtree(root / "crashed", ignore_errors=True)
         shutil.copytree(root / "disk", root / "crashed", ignore=shutil.ignore_patterns("*-shm", "reserve"))
         store.close()
-    for pack in root.glob("crashed/packs/*.pack"):
-        pack.write_bytes(pack.read_bytes()[: 1 << 17])
+    for path in (*root.glob("crashed/packs/*.pack"), root / "crashed/packs/log"):
+        path.write_bytes(path.read_bytes()[: 1 << 17])
     return root / "crashed", contents
 
 
@@ -442,25 +446,49 @@ def pack_stamp(data):
         assert Stamp.unpack(stamp.pack(1), 1) == stamp and Stamp.unpack(stamp.pack(1), 2) is None
 
 
-SUMS_HEAD = struct.Struct("<BBBBH")
+def log_seed():
+    sums, slot = array("I", [7, 8]), 1 << 32 | 4096
+    batch = Batch(
+        {Name(1, -1): Layout(8192, 1, 1).row(), Name(2, -1, 3): None},
+        {slot: records.Slot(1, 8192), slot + 8192: None},
+        {1: 1, 2: None},
+        {1: 20480},
+    )
+    batch.blocks = [BlockChange(kind, 1, slot, 0, 8192, sums) for kind in (Kind.INTENT, Kind.STORED, Kind.SUMS)]
+    batch.blocks += [BlockChange(kind, 1, slot, 1, 0) for kind in (Kind.FLUSHED, Kind.PUNCH)]
+    batch.blocks.append(BlockChange(Kind.DATA, 1, slot, 1, 4, sums[:1], b"data"))
+    return b"".join(log_format.pack_batch(batch))
 
 
-@target(
-    SUMS_HEAD.pack(0, 1, 1, 2, 8192)
-    + bytes(8)
-    + SUMS_HEAD.pack(1, 1, 2, 1, 1)
-    + b"sums"
-    + SUMS_HEAD.pack(2, 1, 3, 0, 0)
-)
-def recent_checksums(data):
-    """Any sequence of records gives versions whose earlier checksums can be listed."""
-    log, rest = b"", io.BytesIO(data)
-    while len(head := rest.read(SUMS_HEAD.size)) == SUMS_HEAD.size:
-        kind, oid, number, count, place = SUMS_HEAD.unpack(head)
-        log += recent_sums._record(kind, ShardKey(oid), number, place, rest.read(4 * count))
-    for versions in recent_sums.read_log([log, data]).values():
-        for version in versions.values():
-            assert all(version.earlier().values())
+@target(CHANGE.pack(0, 0, 0) + log_seed(), CHANGE.pack(0, 4096 + 60, 1) + log_seed(), CHANGE.pack(1, 3, 1) + log_seed())
+def pack_log(data):
+    """The input changes one byte of the log or of its end, and has the entries of the middle one of three records.
+
+    The reader returns only what was written, and reports it if a record is missing.
+    """
+    if len(data) < CHANGE.size:
+        return
+    (which, at, bits), bodies = CHANGE.unpack_from(data), [log_seed(), data[CHANGE.size :][:2000], log_seed()]
+    with tempfile.TemporaryDirectory() as directory:
+        with mock.patch.multiple("sheepdog_store_packs.log", LOG_BYTES=0, BYTES_MIN=16384), mock.patch("os.fsync"):
+            log = WriteLog(directory, log_format.Header(5, 1, 0, False, False, b"boot"), None)
+            assert all(log.append([body], len(body), 0, marked=False) for body in bodies)
+            log._write_end(durable=False)
+            log.close()
+        written = log_format.read_log(directory)
+        path = Path(directory, (log_format.FILE, log_format.END_FILE)[which % 2])
+        content = bytearray(path.read_bytes())
+        content[at % len(content)] ^= bits
+        path.write_bytes(content)
+        damaged = log_format.read_log(directory)
+
+    def entries(found):
+        return {(record.number, b"".join(log_format.pack_batch(record.batch))) for record in found.records}
+
+    assert {(1, bodies[0]), (3, bodies[2])} <= entries(written) and entries(damaged) <= entries(written)
+    for found in (written, damaged):
+        assert found.damage or len(found.records) == len(bodies)
+        assert replay.rows_of(found.records).end == 0 and 0 not in replay.unmarked(found.records)
 
 
 if __name__ == "__main__":

@@ -110,7 +110,9 @@ def test_a_power_loss_without_flushes_discards_the_checksums(disk, monkeypatch):
         assert get(store, KEYS[1]) == OLD and list(store.unknown_keys()) == KEYS
 
 
-@pytest.mark.parametrize(("owner", "step", "content"), [(PackFiles, "write", OLD), (WriteLog, "append", NEW)], ids=["data", "log"])
+@pytest.mark.parametrize(
+    ("owner", "step", "content"), [(PackFiles, "write", OLD), (WriteLog, "append", NEW)], ids=["data", "log"]
+)
 def test_a_failed_replacement_leaves_the_checksums_of_the_content(disk, monkeypatch, owner, step, content):
     """With the other ones, an intact replica would count as corrupt, also after a restart."""
 

@@ -424,7 +424,7 @@ def test_a_crash_after_every_system_call(tmp_path, monkeypatch, seed, durable):
 def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     """The same holds where most creations are of new replicas, which the event loop makes by itself."""
     world = World(tmp_path, monkeypatch, disks, disks=disks, loss_chance=0.02, inline=True)
-    for _ in range(8):
+    for _ in range(12):
         world.empty()
         for _ in range(25):
             world.step([world.create, world.snapshot, world.write, world.upkeep, world.remove], [4, 6, 4, 2, 1])

@@ -10,6 +10,7 @@ with the same options must find what the first store left::
             return sheepdog_object_store
 
 Set ``several_disks = True`` for a store that spreads shards over several directories and takes disks while it runs.
+For a ``ChecksummedStore``, also supply the fixture ``corrupt`` (see ``ChecksumChecks``).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import pytest
 from sheepdog.contracts.store import ObjectStore, ShardKey, StoreOptions
 from sheepdog.errors import ObjectNotFound, StoreError
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.kits.store_checksum_checks import ChecksumChecks
 from sheepdog.testing.kits.store_disk_checks import DiskChecks
 from sheepdog.testing.kits.store_exchange_checks import ExchangeChecks
 from sheepdog.testing.kits.store_incoming_checks import IncomingChecks
@@ -49,7 +51,7 @@ from sheepdog.testing.kits.store_tools import (
 __all__ = ["StoreKit", "content", "get", "get_stale", "put"]
 
 
-class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, SharingChecks):
+class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, SharingChecks):
     """Subclass it and supply ``store_factory``."""
 
     @pytest.fixture

@@ -14,6 +14,7 @@ import pytest
 from sheepdog.contracts.store import ObjectStore, ShardKey, StoreOptions
 from sheepdog.contracts.store_interfaces import (
     BlockSharing,
+    ChecksummedStore,
     ChecksumRecords,
     DiskPlacement,
     NewShard,
@@ -300,6 +301,8 @@ class InterfaceChecks:
 
     def test_under_checksums(self, store: ObjectStore, tmp_path: Path) -> None:
         """Core can keep checksums for the store: writes through them read back, and writes past them are detected."""
+        if isinstance(store, ChecksummedStore):
+            pytest.skip("the store has its own checksums")
         (tmp_path / "beside").mkdir()
         checked = checksummed(store, ChecksumFiles(str(tmp_path / "beside"), durable=True))
         put(checked, KEY, content(1, 40 * KiB))
