@@ -8,6 +8,9 @@ of an epoch are absent, they may have newer data than any that can be found, so 
 must be neither served nor deleted until one of these nodes returns. If the operator has removed them all, their writes
 are given up and the search continues, unless it would mix shards from before and after them.
 
+A node that may have lost writes, for example with a damaged log, marks its shards stale under the current epoch. Such a
+replica is used only if no other replica node has a live one.
+
 In a clean epoch, each member has handed over all that it held before. So the search skips an older epoch if one of the
 object's replica nodes in it was a member of a later clean epoch, even if that node is absent now. A version from that
 time has been passed on, or belongs to an object that was removed since.
@@ -201,8 +204,11 @@ class Finder(Asker):
                 if any(node in fellows or clean_epoch_of.get(node.text, 0) > older for node in replica_nodes):
                     continue
             proved = len(replica_nodes) < need  # too few for any change of an erasure-coded object
-            for position, node in sorted(enumerate(replica_nodes), key=lambda pair: -away.get(pair[1], epoch)):
-                index = REPLICA if replica else position
+            turns = sorted(enumerate(replica_nodes), key=lambda pair: -away.get(pair[1], epoch))
+            for turn, (position, node) in enumerate(turns):
+                index, is_deferred = REPLICA if replica else position, turn >= len(replica_nodes)
+                if is_deferred and (trouble is not None or found.corrupt):
+                    break  # a live replica may have newer data
                 if node not in present or index in found.parts:
                     continue
                 if node in away and not returned:
@@ -228,7 +234,10 @@ class Finder(Asker):
                 if removed >= older:
                     self.drop(answer.incoming)
                     return Found(removed=True)
-                if answer.content is not None:
+                if answer.content is not None and replica and epoch <= answer.version < LIVE and not is_deferred:
+                    self.drop(answer.incoming)
+                    turns.append((position, node))  # this node is asked again after the others
+                elif answer.content is not None:
                     found.add(index, node, answer)
                     if len(found.parts) >= need:
                         return found

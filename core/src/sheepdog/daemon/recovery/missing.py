@@ -221,7 +221,9 @@ class Missing:
         found = await self._finder.find(oid, placement, 1, clean_epoch, skip_own=True, receive=receive, base=base)
         if not found.parts:
             found = await search_elsewhere(oid, placement, 1, found, self._finder, self._shared, self._references)
-        if not found.parts:
+        if not found.parts and found.doubtful and not found.corrupt and newest >= self._state.epoch:
+            found = Found(version=newest, own=newest)  # it may lack writes, but no other node has the object
+        elif not found.parts:
             return self._not_found(key, found)
         try:
             return await self._take(key, found, placement, generation)
