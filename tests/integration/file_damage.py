@@ -27,16 +27,19 @@ WRITTEN = 128 * BLOCK  # at the start of each object; the rest stays zeros
 WAIT_S = 120
 DAMAGES = ("deleted", "empty", "cut short", "bit flipped", "older copy", "unreadable")
 GROUP_DAMAGES = ("deleted", "empty", "zero-filled")
+LOGS = ("obj/packs/log*", "strip_log*")
 GROUPS = {
-    "write log": ("strip_log*",),
-    "write log and manifest": ("strip_log*", "manifest", "copies/manifest"),
+    "log of the disk": ("obj/packs/log*",),
+    "log of erasure-coded writes": ("strip_log*",),
+    "write logs and manifest": (*LOGS, "manifest", "copies/manifest"),
     "index": ("obj/packs/index.db*",),
-    "checksums and write log": ("obj/packs/sums.*", "sums/state", "strip_log*"),
+    "checksums": ("obj/packs/*.sums",),
+    "checksums and write logs": ("obj/packs/*.sums", "sums/state", *LOGS),
     "raft log": ("raft/*",),
     "metadata": ("metadata", "copies/metadata"),
     "epochs": ("epoch/*", "copies/epoch-*"),
     "recovery": ("recovery.*", "copies/recovery.state"),
-    "identity and write log": ("identity", "copies/identity", "manifest", "copies/manifest", "strip_log*"),
+    "identity and write logs": ("identity", "copies/identity", "manifest", "copies/manifest", *LOGS),
 }
 MOMENTS = ("running", "stopped", "killed", "shut down")
 
@@ -115,6 +118,7 @@ class Scene:
         self.redundant = cluster.redundancy != "1"
         self.victim = self.chance.choice(cluster.sheep)
         self.lost = False  # with one replica: the guest has had an error
+        self.accepted_loss = False  # with one replica: the operator has accepted that writes may be missing
         self._copies = cluster.base / "older"
         self._snapshots = 0
         self._begin()
@@ -130,10 +134,10 @@ class Scene:
             for _ in range(3):
                 guest.write(0, b"cached")
                 guest.flush()
-        self.lost = False
+        self.lost = self.accepted_loss = False
         self.work()
         self.scrub()
-        self.restart("stopped")  # saves the checksums
+        self.restart("stopped")  # empties the log, and the next shards go to a new pack
         self.work()
         for path in files_of(self.victim.directory):
             self._keep(path, "first")
@@ -279,6 +283,10 @@ class Scene:
     def _follow_advice(self, log):
         if found := re.search(r"(?:To use it anyway|where no other host has them): touch (\S+?)\.?\s", log):
             Path(found[1]).touch()
+        elif found := re.search(r"To use them anyway: touch (\S+)", log):
+            assert not self.redundant, f"other hosts have the writes:\n{log[-3000:]}"
+            Path(found[1]).touch()
+            self.lost = self.accepted_loss = True
         elif found := re.search(r"with an empty log: (rm -rf \S+ \S+)", log):
             subprocess.run(found[1].split(), check=True)
         else:
@@ -379,6 +387,8 @@ class Scene:
                 os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 1]), at)
 
     def check(self):
+        if self.accepted_loss:
+            return  # the volumes may have older data now
         self.read()
         if not self.lost:
             with self._allowing_errors():

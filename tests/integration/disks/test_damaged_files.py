@@ -2,7 +2,8 @@
 
 The files are those that the node has on its disk, so a new one takes part by itself. With three replicas and with 2:1,
 the guest sees neither an error nor a wrong byte, and the cluster returns to full redundancy, at most after the operator
-has done what the node says. With one replica, the guest gets the right bytes or an error.
+has done what the node says. With one replica, the guest gets the right bytes or an error, and a node that may have lost
+acknowledged writes does not start until the operator accepts that.
 """
 
 import os
@@ -32,12 +33,35 @@ def scene_with(fresh_cluster, redundancy, *words):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_files_of_the_store(fresh_cluster):
-    """A pack that vanishes under a running node, an index that is older than its packs, and outdated checksums."""
+    """A pack that vanishes under a running node, and an index that is older than its packs."""
     scene = scene_with(fresh_cluster, "3")
 
     scene.round("obj/packs/N.pack", "deleted", "running")
     scene.round("obj/packs/index.db-wal", "empty", "killed")
-    scene.round("obj/packs/sums.db-wal", "bit flipped", "killed")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_the_log_and_the_side_files(fresh_cluster):
+    """A crashed node lacks records or the end of its log, and its checksums are wrong, outdated or gone."""
+    scene = scene_with(fresh_cluster, "3")
+
+    scene.round("obj/packs/log", "cut short", "killed")
+    scene.round("obj/packs/log.end", "deleted", "killed")
+    scene.round("obj/packs/N.sums", "bit flipped", "stopped")
+    scene.round("obj/packs/N.sums", "deleted", "running")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_only_node_loses_its_log(fresh_cluster):
+    """That costs nothing after a clean stop. After a crash, the node starts only when the operator accepts the loss."""
+    scene = scene_with(fresh_cluster, "1")
+
+    scene.group_round("checksums and write logs", "deleted", "stopped")
+    assert not scene.lost
+    scene.group_round("log of the disk", "deleted", "killed")
+    assert scene.accepted_loss
 
 
 @pytest.mark.slow
@@ -46,12 +70,12 @@ def test_groups_of_files_after_a_crash_of_all_nodes(fresh_cluster):
     """First the node may not open some of its files, and replaces none. Then it loses several at once."""
     scene = scene_with(fresh_cluster, "3")
     scene.end("all killed")
-    for name in ("obj/packs/index.db", "strip_log0", "metadata"):
+    for name in ("obj/packs/index.db", "obj/packs/log", "metadata"):
         assert f"{name}: Permission denied" in scene.start_without_access(name)
     scene.start()
     assert not list(scene.victim.directory.glob("obj/packs/damaged-*"))
 
-    scene.group_round("write log and manifest", "deleted", "all killed")
+    scene.group_round("write logs and manifest", "deleted", "all killed")
     scene.group_round("epochs", "zero-filled", "all killed")
 
 

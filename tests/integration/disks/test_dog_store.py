@@ -56,7 +56,7 @@ def state_of(directory):
 
 def flip_data(directory, block):
     """One bit of the block, wherever it is stored."""
-    for path in (path for path in (directory / "obj").rglob("*") if path.is_file()):
+    for path in (path for path in (directory / "obj").rglob("*") if path.is_file() and path.name != "log"):
         with open(path, "r+b") as file:
             if (at := file.read(64 * MiB).find(block)) >= 0:
                 os.pwrite(file.fileno(), bytes([block[0] ^ 1]), at)
@@ -110,7 +110,7 @@ def test_a_lost_log(fresh_cluster, tmp_path):
     write(cluster, "disk", 0, b"only in the log")
     cluster.kill(0)
     directory = cluster.sheep[0].directory
-    for path in directory.glob("strip_log*"):
+    for path in directory.glob("obj/packs/log*"):
         path.unlink()
 
     assert exported(tmp_path, "disk", directory, code=1)[1][0][0] == 0

@@ -90,8 +90,8 @@ def test_clean_stop_and_skip(one):
     one.restart(0)
     assert read(one, "alpha", 0, 100_000) == pattern(1, 100_000)
 
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))  # first, because it makes a thin node log all its writes
     write(one, "alpha", 0, pattern(2, 5000))
-    shard = stored(one, data_oid(vid(one, "alpha"), 0))
     one.kill(0)
     shard.overwrite(pattern(1, 5000))
     one.options = ("-j", "size=64M,skip")
@@ -239,8 +239,8 @@ def test_torn_record(one):
     write(one, "alpha", 0, pattern(1, 65536))
     # A thin node records the journal's end after each append, so a crash within an append leaves the former end.
     ends = {path: path.read_bytes() for path in one.sheep[0].directory.glob("journal_file.end")}
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))  # first, because it makes a thin node log all its writes
     write(one, "alpha", 0, pattern(2, 4096))
-    shard = stored(one, data_oid(vid(one, "alpha"), 0))
     one.kill(0)
     journal = journal_files(one.sheep[0].directory)[0]
     raw = journal.read_bytes()

@@ -8,7 +8,7 @@ from recovery_scenes import fill
 from scenes import MiB, read_all, vid_of_name, volume
 from thrift import wait_patiently
 
-from sheepdog.daemon.scrub.scrub import UPKEEP_S
+from sheepdog.daemon.storage.upkeep import UPKEEP_S
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog_store_packs.merging import LAYERS_MIN
 
@@ -17,7 +17,7 @@ from .test_thin import BLOCK, taken
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 OBJECTS, OBJECT_BYTES = 12, 4 * MiB
-WRITE_BYTES = 32 * BLOCK  # too large for the write log, whose replay would change the layers
+WRITE_BYTES = 32 * BLOCK
 
 
 def long_chain(cluster):
