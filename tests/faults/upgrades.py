@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import sys
 import sysconfig
 import tomllib
 import venv
@@ -20,7 +21,19 @@ from sheepdog.testing.processes.services import missing_service
 from .hosts import WAIT_S, Hosts
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0"}
+COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411"}
+_PAUSED_IMPORT = """
+import runpy, sys
+from pathlib import Path
+from sheepdog_store_packs import verifying
+
+def last_step(importer, step=verifying.Importer.step):
+    verifying.Importer.is_due = False
+    step(importer)
+
+verifying.IMPORTED_AT_ONCE, verifying.Importer.step = 8, last_step
+runpy.run_path(str(Path(sys.executable).with_name("sheep")), run_name="__main__")
+"""
 
 
 def install_release(version: str, place: Path) -> Path:
@@ -71,6 +84,15 @@ def _install(pyproject: Path, packages: Path, programs: Path) -> None:
         text = f"#!{programs / 'python'}\nfrom {module} import {function}\nraise SystemExit({function}())\n"
         (programs / program).write_text(text)
         (programs / program).chmod(0o755)
+
+
+def with_paused_import(place: Path) -> Path:
+    """The programs of the checkout, with a sheep whose background import of checksums stops after a few shards."""
+    place.mkdir()
+    (place / "dog").symlink_to(Path(sys.executable).with_name("dog"))
+    (place / "sheep").write_text(f"#!{sys.executable}\n{_PAUSED_IMPORT}")
+    (place / "sheep").chmod(0o755)
+    return place
 
 
 def restart_with(hosts: Hosts, host: int, programs: Path | None = None, *, members: int = 0) -> None:
