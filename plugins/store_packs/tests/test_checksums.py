@@ -1,15 +1,18 @@
 """The side files with the checksums of the packs. Their loss makes blocks unverified, and never corrupt."""
 
+import errno
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
 from sheepdog.errors import ShardCorrupt, StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs.files import PackFiles
+from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.log import WriteLog
+from sheepdog_store_packs.restoring import HAD_PACKS, IN_USE
 
 from .helpers import BLOCK, corrupt, create, key, killed, snapshot, thin_store, use_small_files
 
@@ -127,3 +130,25 @@ def test_a_failed_replacement_leaves_the_checksums_of_the_content(disk, monkeypa
 
     with closing(thin_store(disk)) as store:
         assert get(store, KEYS[0]) == content and store.known(KEYS[0])
+
+
+@pytest.mark.parametrize("failing", ["setxattr", "set_format"])
+def test_checksums_outlast_the_marks_of_a_start_and_a_stop(tmp_path, monkeypatch, failing):
+    """There is no space for the attribute, or the start ends between the attribute and the format number."""
+
+    def fail(path, name, *value, setxattr=os.setxattr):
+        if failing == "set_format":
+            raise KeyboardInterrupt
+        if name == HAD_PACKS and value != (IN_USE,):
+            raise OSError(errno.ENOSPC, "")
+        setxattr(path, name, *value)
+
+    with closing(thin_store(tmp_path)) as store:
+        create(store, KEYS[0], OLD)
+    with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+        patch.setattr(os if failing == "setxattr" else Index, failing, fail)
+        with closing(thin_store(tmp_path)) as store:
+            create(store, KEYS[1], OLD)
+
+    with closing(thin_store(tmp_path)) as store:
+        assert store.known(KEYS[0])

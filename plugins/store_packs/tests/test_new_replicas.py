@@ -116,7 +116,7 @@ def test_logged_writes_stay_with_their_replica(node, tmp_path):
 
 
 def test_what_exists_is_not_new_after_a_restart(tmp_path):
-    """A larger replica that only the index knows is never replaced inline, before or after the filter has been built."""
+    """A larger replica that only the index knows is never replaced inline, before or after the filter is built."""
     first = Node(tmp_path)
     create(first.store, key(1), DATA * 8, SIZE, durable=True)
     first.close()

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -43,7 +44,7 @@ UNLOGGED_SHARE = 8  # changes that no caller has synced may take this fraction o
 HALF_FULL, NEARLY_FULL = 0.5, 0.75
 
 
-class LoggedDisk:
+class LoggedDisk(ABC):
     """The part of ``PackDisk`` that makes changes durable. That class opens the files."""
 
     files: PackFiles
@@ -81,9 +82,9 @@ class LoggedDisk:
         self._removed: set[int] = set()  # packs whose rows the next commit deletes
         self._state = State(0, 0)
 
+    @abstractmethod
     def _header(self, former: Header) -> Header:
         """The header of the log with the present state of the disk."""
-        raise NotImplementedError
 
     def _check(self) -> None:
         if self._closed:

@@ -251,8 +251,8 @@ class OpenedDisk(LoggedDisk):
             self._applied = self.log.beginning
         else:
             self._create_log(None if left.damage else left.header)
+        self.index.set_format(FORMAT_IN_USE)  # first, or a crash would leave an attribute that voids the side files
         self._set_attribute(IN_USE)
-        self.index.set_format(FORMAT_IN_USE)
         if self.saved is not None:  # last, because the start after an earlier crash would not trust the database
             Reserve(self.directory).use(partial(importing.outdate_database, self.directory))
 
@@ -261,10 +261,12 @@ class OpenedDisk(LoggedDisk):
         self.log = WriteLog(self.directory, self._header(former or Header.new()), None)
         self._applied = self.log.position
 
-    def _set_attribute(self, value: bytes) -> None:
+    def _set_attribute(self, value: bytes) -> bool:
         with suppress(OSError):
             os.setxattr(self.disk.path, HAD_PACKS, value)
             file_io.sync_directory(self.disk.path)
+            return True
+        return False
 
     def _header(self, former: Header) -> Header:
         return former._replace(
@@ -334,8 +336,8 @@ class OpenedDisk(LoggedDisk):
             self.seal()
             if not self.log.is_empty:
                 raise StoreError(f"{self.log.path} keeps writes for which the disk has no space")
-            self._set_attribute(b"%d" % self._state.commits)
-            self.index.set_format(FORMAT)
+            if self._set_attribute(b"%d" % self._state.commits):  # otherwise the next start would void the side files
+                self.index.set_format(FORMAT)
             self._closed = True
             with suppress(OSError):
                 self.log.shrink()
