@@ -95,7 +95,10 @@ class LocalStores:
         engine = store.commits
         if store.direct is not None:
             mark(sorted(store.direct.unmarked()))
+            files.begin_import()
             if files.was_removed:
+                if not replacing:
+                    logger.warning("%s/sums is missing; the node discards the checksums of its disks", config.base)
                 store.direct.forget_checksums()
         self._journal_ends = LogEnds(
             _journal_directory(config), JOURNAL, self._is_thin, config.base, in_use=config.journal is not None

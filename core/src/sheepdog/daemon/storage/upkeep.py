@@ -50,5 +50,5 @@ class Upkeep:
             except SheepdogError as error:
                 if isinstance(error, StoreDeviceError) and error.path is not None:
                     self._shards.disk_failed(error)
-                logger.warning("checksums cannot be written: %s", error)
+                logger.warning("the upkeep of the store has failed: %s", error)
             self._crowded, due = anyio.Event(), due if early else anyio.current_time() + UPKEEP_S

@@ -1,5 +1,6 @@
 """Checksums on disk: when they are there, what they survive, and what makes them void."""
 
+import json
 import os
 import shutil
 from array import array
@@ -7,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.testing.kits.store import content, get, get_stale, put
@@ -413,3 +414,19 @@ def test_time_of_the_last_change(tmp_path):
     for key in (KEY, STRIP):
         assert store.verify(key, offset_bytes=0, length_bytes=SIZE).complete
     store.close()
+
+
+def test_earlier_releases_trust_no_file_during_the_import(tmp_path):
+    """Changes no longer remove the files then. Those releases need the key ``generation`` in the state."""
+
+    def state():
+        return json.loads((tmp_path / "sums/state").read_text())
+
+    files, saved = ChecksumFiles(str(tmp_path), durable=True), Saved(BLOCK, array("I", [7]))
+    files.save(KEY, saved)
+    files.begin_import()
+
+    again = ChecksumFiles(str(tmp_path), durable=True)
+    assert again.load(KEY) == saved and "generation" not in state()
+    again.renew()
+    assert "generation" in state()

@@ -19,6 +19,9 @@ The files of release 0.1.0 have other names (``checksum_names``), and a generati
 shard changes, and removed then. That release knows neither our files nor the field of ``state`` with their generation.
 It drops that field when it starts, so if the field is missing, our files are invalid and its own are valid.
 
+While a ``ChecksummedStore`` imports the files, changes no longer remove them. ``state`` then has the field ``imported``
+in place of ``generation``, so that earlier releases take it for damaged and trust no file.
+
 The original ignores the directory, in which no file name contains that of an object.
 """
 
@@ -115,6 +118,7 @@ class ChecksumFiles:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
         self.generation = 0
         self._former_generation = 0  # of the files that release 0.1.0 has left
+        self._is_imported = False
         self._next: list[int] = []  # the identity of a new config file that is about to be renamed into place
         self._open(used_elsewhere)
         try:
@@ -148,7 +152,7 @@ class ChecksumFiles:
                 logger.info("recomputing the checksums: %s", reason)
             self.generation = self._former_generation = secrets.randbits(63)
         else:
-            self._former_generation = state["generation"]
+            self._former_generation, self._is_imported = state["generation"], "imported" in state
             self.generation = state["own"] or secrets.randbits(63)
             if self.durable and state["boot"] == self._boot_id:
                 # A former process may have died between a removal and its flush.
@@ -162,8 +166,8 @@ class ChecksumFiles:
     def _write_state(self) -> None:
         """Writes ``state``. A failure only makes the next start drop all checksums."""
         state = {
-            "generation": self._former_generation, "own": self.generation, "durable": self.durable,
-            "boot": self._boot_id, "config": self._config_identity(), "next": self._next,
+            "imported" if self._is_imported else "generation": self._former_generation, "own": self.generation,
+            "durable": self.durable, "boot": self._boot_id, "config": self._config_identity(), "next": self._next,
         }  # fmt: skip
         temporary = f"{self._state_path}.tmp"
 
@@ -196,9 +200,16 @@ class ChecksumFiles:
         self._next = []
         self._write_state()
 
+    def begin_import(self) -> None:
+        """Hides the files from earlier releases until ``renew``."""
+        if self.in_use and not self._is_imported:
+            self._is_imported = True
+            self._write_state()
+
     def renew(self) -> None:
         """Drops all checksums, and begins a new generation."""
         self.generation = self._former_generation = secrets.randbits(63)
+        self._is_imported = False
         self._write_state()
         for name in os.listdir(self._root):
             path = os.path.join(self._root, name)
@@ -376,7 +387,7 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
         return None
     known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list}
     if isinstance(state, dict):
-        state = {"next": [], "own": 0, **state}
+        state = {"next": [], "own": 0, "generation": state.get("imported"), **state}
     if not isinstance(state, dict) or any(not isinstance(state.get(name), kind) for name, kind in known.items()):
         return None
     numbers = (state["generation"], state["own"], *state["config"], *state["next"])
