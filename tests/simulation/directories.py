@@ -10,11 +10,11 @@ from functools import partial
 
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
+from sheepdog.daemon.lost_writes import check_lost_writes
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.manifest import check_lost_writes
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig

@@ -138,6 +138,23 @@ def test_two_nodes_lose_their_logs(machines, tmp_path, intact):
     simulate(1, scenario, setup="init")
 
 
+def test_a_single_replica_loses_its_log(machines, tmp_path):
+    """No other node can repair that volume, so the node names it and starts only once the operator accepts the loss."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 1)
+        await scene.crash()
+        machines.damage = (tmp_path / "0" / PACKS_LOG).unlink
+
+        with pytest.raises(ConfigError, match=r"no other host has a replica of '\w+'.*sheepdog-accept"):
+            await scene.start(0)
+        scene.nodes[0].identity.accepted = True
+        await scene.start(0, 1, 2)
+        await simulation.settled()
+
+    simulate(1, scenario, setup="init")
+
+
 def test_the_only_node_loses_its_log(machines, tmp_path):
     """It starts only once the operator accepts the loss. Then it serves what it has, also after another crash."""
 

@@ -29,6 +29,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
+from sheepdog.daemon.lost_writes import check_lost_writes
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog
@@ -42,7 +43,7 @@ from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.manifest import check_history, check_lost_writes
+from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases

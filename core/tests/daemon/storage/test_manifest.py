@@ -11,11 +11,12 @@ from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.identity import CRASHED, SHUT_DOWN
+from sheepdog.daemon.lost_writes import check_lost_writes
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.manifest import check_history, check_lost_writes
+from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig

@@ -137,18 +137,6 @@ def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool)
     return forgotten
 
 
-def check_lost_writes(storedir: StoreDirectory, *, accepted: bool) -> None:
-    """Is called if a write log was damaged, so that any shard may lack acknowledged writes.
-
-    :raises ConfigError: no other host can have them, and the operator has not accepted that.
-    """
-    if not accepted and is_only_storage_node(storedir):
-        raise ConfigError(
-            "a write log is damaged, and no other host has stored objects with this one. Volumes may lack the writes "
-            f"of the last half minute before the crash. To use them anyway: touch {storedir.base}/{ACCEPT_FILE}"
-        )
-
-
 def is_only_storage_node(storedir: StoreDirectory) -> bool:
     """Whether the last epoch had no other node that stores objects."""
     last = storedir.read_epoch(storedir.latest_epoch())
