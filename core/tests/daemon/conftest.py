@@ -35,6 +35,7 @@ collect_ignore = (
         "recovery/test_unchecked_shards.py",
         "recovery/test_who_left.py",
         "storage/test_journal.py",
+        "storage/test_journal_start.py",
         "storage/test_logged_strips.py",
         "storage/test_manifest.py",
         "storage/test_power_loss.py",

@@ -13,7 +13,6 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped
 from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import StripMemory
 from sheepdog.daemon.volume_io.object_io import error_of
@@ -247,21 +246,18 @@ async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
     done = []
     logs = []
 
-    class Watched(LocalStore):
-        def exchange(self, staged):
-            done.append("exchange")
-            self.engine.exchange(staged)
-
-        def put_back(self, key, old, *, durable):
-            done.append("put back")
-            return self.engine.put_back(key, old, durable=durable)
+    def watch(engine, name):
+        method = getattr(engine, name)
+        setattr(engine, name, lambda *arguments, **more: done.append(name) or method(*arguments, **more))
 
     def real_store(number):
         base = tmp_path / str(number)
         (base / "obj").mkdir(parents=True)
         made = plain_store(StoreOptions((str(base / "obj"),)))
         logs.append(SmallWriteLog(str(base), synced=False))
-        return with_small_writes(Watched(made), logs[-1])
+        watch(made, "exchange")
+        watch(made, "put_back")
+        return with_small_writes(made, logs[-1])
 
     async with striped_world(6, make_store=real_store) as made:
         oid = made.object_on(0, copies=6)
@@ -272,7 +268,7 @@ async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
         contents |= {await readable(made.sheep[n], oid, 0, 4 * MiB) for n in made.members}
 
         assert contents == {after if stays else before}
-    assert done.count("exchange") >= len(reached) and ("put back" in done) != stays
+    assert done.count("exchange") >= len(reached) and ("put_back" in done) != stays
     for log in logs:
         log.finish()
 

@@ -256,7 +256,7 @@ def test_many_busy_shards(tmp_path):
     for key in keys:  # those that only rest pass through, however many busy ones are older
         store.verify(key, offset_bytes=0, length_bytes=SIZE)
 
-    assert store.checksums.unknown(keys) == []
+    assert all(map(store.known, keys))
 
 
 def test_failed_write(tmp_path):

@@ -47,8 +47,7 @@ class Pace:
         self._clock = clock
         self._requests = requests
         self._seen = 0
-        self._seen_at = -RECENT_S
-        self._told_at = -BUSY_S
+        self._seen_at = self._told_at = float("-inf")
         self._sample_at = 0.0
         self._throttle = (0, 0, False)
         self._changed = anyio.Event()

@@ -26,7 +26,6 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.compat.object_store.deleted_inodes import sums_of_deleted
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
@@ -34,6 +33,7 @@ from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.tombstones import read_tombstone
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.moves import moves
@@ -233,7 +233,7 @@ class StaleMarker:
 
         def find() -> frozenset[ShardKey]:
             keys = (ShardKey(inode_oid(vid)) for vid in deleted)
-            return frozenset(key for key in keys if sums_of_deleted(store, key) is not None)
+            return frozenset(key for key in keys if read_tombstone(store, key) is not None)
 
         # If the cluster reuses vids, no tombstone is final.
         deleted = [] if state.flags & ClusterFlag.RECYCLE_VID else list(state.vdis.deleted)

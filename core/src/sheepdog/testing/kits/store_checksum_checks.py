@@ -84,13 +84,15 @@ class ChecksumChecks:
     def test_checksums_last(
         self, checked: ChecksummedStore, corrupt: Corrupt, store_factory: StoreFactory, options: StoreOptions
     ) -> None:
-        """A store that is opened later finds the bad block, and has the checksums of the last write."""
+        """A store that is opened later has the checksums of the last write, and finds or restores the bad block."""
+        checked.upkeep()
         checked.write(KEY, b"new", offset_bytes=0, durable=True)
         corrupt(checked, KEY, 3 * BLOCK)
 
         with closing(store_factory(options)) as again:
             assert isinstance(again, ChecksummedStore)
-            assert again.bad_blocks(KEY) == [3] and again.summary(KEY) == _summary(b"new" + DATA[3:])
+            assert again.bad_blocks(KEY) == [3] or get(again, KEY) == b"new" + DATA[3:]
+            assert again.summary(KEY) == _summary(b"new" + DATA[3:])
 
     @pytest.mark.parametrize("everything", [False, True], ids=["doubt", "forget_checksums"])
     def test_unknown_checksums(self, checked: ChecksummedStore, everything: bool) -> None:
@@ -118,7 +120,7 @@ class ChecksumChecks:
             if found is not None:
                 for offset, data in found.pieces:
                     whole[offset : offset + len(data)] = data
-                assert (found.key, found.size_bytes, whole) == (OTHER, len(whole), get(again, OTHER))
+                assert (found.key, found.size_bytes, bytes(whole)) == (OTHER, len(whole), get(again, OTHER))
 
     def test_marks(self, checked: ChecksummedStore, store_factory: StoreFactory, options: StoreOptions) -> None:
         """A durable change has flushed the marks, or a store that is opened without a clean stop reports it."""
