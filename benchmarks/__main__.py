@@ -199,7 +199,7 @@ class Subcommand:
 
 
 SUBCOMMANDS = {
-    "main": Subcommand(Bench.main, main_table.ROWS, 2048, 10, main_table.DEFAULT_ROWS, rounds=1),
+    "main": Subcommand(Bench.main, main_table.ROWS, 1024, 10, main_table.DEFAULT_ROWS, rounds=1),
     "erasure": Subcommand(
         Bench.erasure, FIO_ROWS, 512, default_rows="w1,w16,r1,r16,mix16,w1m,r1m", takes_checkouts=True
     ),

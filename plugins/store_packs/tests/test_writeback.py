@@ -1,5 +1,7 @@
 """A checkpoint sends its pages to the disk in small steps."""
 
+import os
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
@@ -86,3 +88,19 @@ def test_flushed_packs_are_left_alone(store, steps):
     write_out(store)
 
     assert not any(steps)
+
+
+def test_a_large_write_leaves_the_page_cache(tmp_path, monkeypatch):
+    """That happens after its flush, and not for a small write."""
+    dropped, size = [], 1 << 20
+    with closing(thin_store(tmp_path)) as store:
+        create(store, key(1), b"o" * size)
+        store.upkeep()
+        monkeypatch.setattr(os, "posix_fadvise", lambda *call: dropped.append(call[2:]))
+
+        store.write(key(1), b"n" * size, offset_bytes=0, durable=False)
+        store.write(key(1), b"s" * 4096, offset_bytes=0, durable=False)
+        assert not dropped
+        store.upkeep()
+
+    assert dropped == [(size, os.POSIX_FADV_DONTNEED)]

@@ -43,6 +43,7 @@ from sheepdog_store_packs.stamps import STAMP_BYTES, Stamp, pack_numbers, pack_p
 PACK_BYTES = 1 << 30  # a larger slot has a pack of its own
 GROWTH_BYTES = 64 << 20
 ALIGNED_BYTES = 4 << 20  # a slot of a multiple of this size has its checksums in whole pages of the side file
+STREAMED_BYTES_MIN = 256 << 10  # the pages of such a write leave the page cache after its flush
 READ_ERRORS_MAX = 16  # with more, the disk counts as failed
 
 
@@ -69,6 +70,7 @@ class PackFiles:
         self._open: dict[int, Ticket] = {}
         self._open_max = open_files_max()
         self._dirty: dict[int, Ticket] = {}
+        self._streamed: dict[int, list[tuple[int, int]]] = {}  # the offset and length of each unflushed large write
         self._flushed: set[int] = set()  # of the others, an earlier process may have left writes in the page cache
         self._unstamped: set[int] = set()  # changed and flushed since their stamp
         self._seen: dict[int, tuple[int, int]] = {}  # the inode and the time of each pack at its last check
@@ -412,7 +414,7 @@ class PackFiles:
             self.end = pack + 1 << 32
 
     def remove(self, pack: int) -> None:
-        for table in (self.packs, self.losses, self._seen, self._open, self._dirty):
+        for table in (self.packs, self.losses, self._seen, self._open, self._dirty, self._streamed):
             table.pop(pack, None)
         self._flushed.discard(pack)
         self._unstamped.discard(pack)
@@ -434,6 +436,8 @@ class PackFiles:
                     file_io.write_all(ticket.fd, data, offset)
         except OSError as error:
             raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
+        if len(data) >= STREAMED_BYTES_MIN:
+            self._streamed.setdefault(pack, []).append((offset, len(data)))
         self._dirty.setdefault(pack, ticket)
 
     def write_many(self, parts: Sequence[tuple[int, Buffer]]) -> None:
@@ -442,11 +446,7 @@ class PackFiles:
             parts = [(address, data) for address, data in parts if not self._is_cut_off(address, len(data))]
         opened, done = self._open.get, 0
         native_parts = [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, data) for at, data in parts]
-        if (
-            parts
-            and not self._direct
-            and all(one and len(data) <= file_io.FOLIO_BYTES_MAX for one, _, data in native_parts)
-        ):
+        if parts and not self._direct and all(one and len(data) < STREAMED_BYTES_MIN for one, _, data in native_parts):
             done = native_io.write_parts(tuple(native_parts), False)
             for (address, _), (ticket, _, _) in zip(parts[:done], native_parts, strict=False):
                 self._dirty.setdefault(address >> 32, ticket)
@@ -548,7 +548,7 @@ class PackFiles:
             checked = self._checked(pack)
             if pack in self._dirty:
                 self._unstamped.add(pack)
-            ticket = self._dirty.pop(pack, checked)
+            ticket, streamed = self._dirty.pop(pack, checked), self._streamed.pop(pack, ())
             try:
                 os.fdatasync(ticket.fd)
             except OSError as error:
@@ -558,4 +558,8 @@ class PackFiles:
                 with suppress(OSError):  # the page cache must not serve what the disk has lost
                     os.posix_fadvise(ticket.fd, 0, 0, os.POSIX_FADV_DONTNEED)
                 raise self._disk.lose(error, f"flushing {self.path(pack)}") from error
+        # The guest caches that data itself. Here it would evict the side files, and reused pages are cheaper.
+        with suppress(OSError):
+            for offset, length in streamed:
+                os.posix_fadvise(ticket.fd, offset, length, os.POSIX_FADV_DONTNEED)
         self._flushed.add(pack)
