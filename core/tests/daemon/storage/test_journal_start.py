@@ -21,7 +21,7 @@ from sheepdog.testing.vectors import store_facts, store_files
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store
 
-from .test_journal import OPTIONS, STRIP, Machine, MiB
+from .test_journal import OPTIONS, Machine, MiB
 
 
 def config(tmp_path, **options):
