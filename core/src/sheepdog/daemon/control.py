@@ -46,6 +46,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
+from sheepdog.daemon.cluster.wrong_clock import WrongClock
 from sheepdog.daemon.compat.classic_clients.control_requests import register_classic
 from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
 from sheepdog.daemon.compat.classic_clients.pending_tags import SentTags
@@ -187,6 +188,7 @@ class Control:
         self.health = Health(
             state, self.membership, backend, clock, options.version, self._services.transport, peers, [*data.facts]
         )
+        WrongClock(self.membership, self.health.ask_all, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self.health.ask_all, spawn)
         ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
         merged = MergedSettings(state, self.membership, state.settings, backend, spawn)

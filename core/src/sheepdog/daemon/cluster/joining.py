@@ -9,7 +9,7 @@ the cluster from its own disks.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -30,7 +30,7 @@ from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import FrozenStates, fetch
 from sheepdog.daemon.interfaces import Backend, PeerCaller
-from sheepdog.daemon.requests.trust import distrusted
+from sheepdog.daemon.requests.trust import depends_on_clock, distrusted
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import JoinRefused
@@ -64,6 +64,7 @@ class Joining(Epochs):
         super().__init__(state, driver, backend, peers, services.clock, auto_vnodes=auto_vnodes)
         self.sequencer = sequencer
         self.objections: list[Callable[[Member], str | None]] = []  # give further reasons to refuse a joiner
+        self.clock_checks: list[Callable[[], Awaitable[bool]]] = []  # return whether this sheep leaves for its clock
         self.frozen = FrozenStates()
         self.welcomer: NodeId | None = None  # while this sheep fetches the state of the cluster from it
         self._transport, proof = services.transport, services.transport.proof
@@ -112,8 +113,11 @@ class Joining(Epochs):
     async def _check_joiner(self, joiner: Member) -> None:
         """Checks the joiner's certificate and directory, and judges it. An untrusted node must not get any data."""
         node, nonce = joiner.node.id, joiner.greeting.nonce
-        reason = await distrusted(self._transport, node) if self._speaks & messages.TLS else None
-        reason = reason or await self.guard.objection(joiner)
+        distrust = await distrusted(self._transport, node) if self._speaks & messages.TLS else None
+        for leaves in self.clock_checks if depends_on_clock(distrust) else ():
+            if await leaves():
+                return  # the next member judges
+        reason = await self.guard.objection(joiner) if distrust is None else str(distrust)
         if self._deciding == (node, nonce) and self.oldest:
             self._judge(node, nonce, reason)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+
 import anyio
 
 from sheepdog.contracts.transport import Transport
@@ -9,6 +11,7 @@ from sheepdog.errors import NotTrusted, TransportError
 from sheepdog.model.node import NodeId
 
 POLL_S = 5.0
+NOT_VALID_YET, EXPIRED = 9, 10  # the codes of OpenSSL
 
 
 class IdleReceiver:
@@ -33,13 +36,20 @@ class IdleReceiver:
         """Nothing is written."""
 
 
-async def distrusted(transport: Transport, node: NodeId) -> str | None:
+async def distrusted(transport: Transport, node: NodeId) -> NotTrusted | None:
     """Why the sheep is not trusted. ``None`` if it is, or if it does not answer, which other code detects."""
     try:
         with anyio.fail_after(POLL_S):
             (await transport.connect(node.text, lambda _: IdleReceiver())).close()
     except NotTrusted as error:
-        return str(error)
+        return error
     except (TransportError, TimeoutError):
         pass
     return None
+
+
+def depends_on_clock(error: BaseException | None) -> bool:
+    """Whether a certificate was refused because of its dates."""
+    while error is not None and not isinstance(error, ssl.SSLCertVerificationError):
+        error = error.__cause__
+    return error is not None and error.verify_code in (NOT_VALID_YET, EXPIRED)
