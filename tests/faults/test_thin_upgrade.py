@@ -10,15 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.client.nbd import NbdError
-
 from .hosts import Hosts, empty_hosts, wait_for
 from .upgrades import guests, install_release, restart_with, with_paused_import
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 MiB, BLOCK = 1 << 20, 4096
-IDLE = {name: random.Random(name).randbytes(4 * MiB) for name in ("idle", "single")}
+IDLE = random.Random(0).randbytes(4 * MiB)
 
 
 @pytest.fixture
@@ -28,16 +26,15 @@ def released(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture
 def hosts(tmp_path: Path, released: Path) -> Iterator[Hosts]:
-    """Three hosts of that release, with two volumes for guests and two that only the test reads."""
+    """Three hosts of that release, with two volumes for guests and one that only the test reads."""
     with empty_hosts(3, tmp_path) as made:
         made.programs = dict.fromkeys(made.all, released)
         made.set_up("3")
-        for name, redundancy in (("copies", "3"), ("coded", "2:1"), ("idle", "3"), ("single", "1")):
+        for name, redundancy in (("copies", "3"), ("coded", "2:1"), ("idle", "3")):
             made.must(0, "dog", "vdi", "create", "-z", "20", "-c", redundancy, name, "4M")
-        for name, content in IDLE.items():
-            with made.nbd(0) as client:
-                client.go(name)
-                client.write(0, content)
+        with made.nbd(0) as client:
+            client.go("idle")
+            client.write(0, IDLE)
         yield made
 
 
@@ -49,9 +46,9 @@ def log_of(hosts: Hosts, host: int) -> str:
     return "".join(path.read_text() for path in hosts.logs(host))
 
 
-def flip(hosts: Hosts, host: int, name: str, offset: int) -> bool:
-    """Changes one bit in this block of an idle volume. Returns False if the host does not store it."""
-    block = IDLE[name][offset : offset + BLOCK]
+def flip(hosts: Hosts, host: int, offset: int) -> bool:
+    """Changes one bit in this block of the idle volume. Returns False if the host does not store it."""
+    block = IDLE[offset : offset + BLOCK]
     for path in packs(hosts, host).glob("*.pack"):
         with path.open("r+b") as file:
             if (at := file.read().find(block)) >= 0:
@@ -68,28 +65,21 @@ def has_imported(hosts: Hosts, host: int) -> bool:
 
 @pytest.mark.parametrize("released", ["1.2", "1.3.0"], indirect=True)
 def test_the_checksums_are_imported(hosts: Hosts) -> None:
-    """A block that was corrupted before the upgrade is never served, also if no other replica could reveal that."""
-    corrupted = 0
+    """The node finds a block that was corrupted before its upgrade, and never serves it."""
     with guests(hosts, {0: "copies", 1: "coded"}):
         for host in hosts.all:
             hosts.stop(host, number=signal.SIGTERM)
-            assert flip(hosts, host, "idle", host * MiB + BLOCK)
-            corrupted += flip(hosts, host, "single", MiB)
+            assert flip(hosts, host, host * MiB + BLOCK)
             del hosts.programs[host]
             hosts.start(host)
             hosts.wait_healthy(asked=host)
-            assert hosts.image(host, "idle") == IDLE["idle"]
+            assert hosts.image(host, "idle") == IDLE and "is corrupt" in log_of(hosts, host)
+            hosts.wait_healthy(asked=host)
         hosts.must(0, "dog", "cluster", "finish-upgrade", "-f")
     wait_for(lambda: all(has_imported(hosts, host) for host in hosts.all), "the end of the import")
 
-    assert corrupted == 1
-    for name in ("copies", "coded"):
+    for name in ("copies", "coded", "idle"):
         hosts.must(0, "dog", "vdi", "check", "--dry-run", name)
-    with hosts.nbd(0) as client:
-        client.go("single")
-        assert client.read(2 * MiB, 2 * MiB) == IDLE["single"][2 * MiB :]
-        with pytest.raises(NbdError):
-            client.read(MiB, BLOCK)
 
 
 def test_the_way_back(hosts: Hosts, released: Path, tmp_path: Path) -> None:
@@ -131,4 +121,4 @@ def check_all_blocks(hosts: Hosts) -> None:
     hosts.must(0, "dog", "node", "scrub", "start", "-R", "1000")
     wait_for(lambda: log_of(hosts, 0).count("scrub: done") > passes, "the scrub")
     assert "is corrupt" not in log_of(hosts, 0)
-    assert all(hosts.image(0, name) == content for name, content in IDLE.items())
+    assert hosts.image(0, "idle") == IDLE

@@ -107,7 +107,8 @@ def test_a_lost_log(fresh_cluster, tmp_path):
     cluster = fresh_cluster(1, redundancy="1", thin=True)
     cluster.format()
     fill(cluster, "disk", 1, size=SIZE)
-    cluster.packed(0)  # the index has the volume now
+    cluster.sheep[0].end(signal.SIGTERM)  # the index has the volume now
+    cluster.restart(0)
     write(cluster, "disk", 0, b"only in the log")
     cluster.kill(0)
     directory = cluster.sheep[0].directory

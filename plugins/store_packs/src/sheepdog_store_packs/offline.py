@@ -38,7 +38,7 @@ class PackedDisk(StoppedDisk):
         self._outdated: set[int] = set()  # packs
         self._rows_logged = Batch()
         self._blocks_logged = replay.BlockReplay()
-        self._has_checksums = False
+        self._has_checksums = self._has_replayed = False
         self._lacks_writes = os.path.lexists(f"{directory}/{salvage.OUTDATED}")
         self.problems: list[str] = []
 
@@ -74,9 +74,10 @@ class PackedDisk(StoppedDisk):
                     if found is not None and (not why or not rows):
                         fault = fault or why or (found.fault() if found.checked else "")
                         rows = self._rows(found, doubtful=bool(why) or not current)
-                        if current and not why and (state := found.state()) is not None:
-                            rows = self._with_log(rows, found.format, state)
-                            self._check_packs(found.packs(self._directory), state)
+                        if not (why or self._has_replayed) and (state := found.state()) is not None:
+                            rows = self._with_log(rows, found.format, state, doubtful=not current)
+                            if current:
+                                self._check_packs(found.packs(self._directory), state)
                     fault = fault or why
                     if not why:
                         break
@@ -88,7 +89,9 @@ class PackedDisk(StoppedDisk):
             read, checksums = partial(self._read, row, doubtful), partial(self._record, row.serial)
             yield one.key, ShardVersion(row.size, read, stale, not current, staged, checksums)
 
-    def _with_log(self, rows: list[Version], index_format: int, state: State) -> list[Version]:
+    def _with_log(self, rows: list[Version], index_format: int, state: State, *, doubtful: bool) -> list[Version]:
+        """Applies the log to the newest usable index. Addresses are never reused, so the side files fit any index."""
+        self._has_replayed = True
         left, self._has_checksums = examine_log(self._directory, index_format, state.commits)
         if left.damage:
             self.problems.append(left.damage)
@@ -98,7 +101,7 @@ class PackedDisk(StoppedDisk):
         self._blocks_logged = replay.blocks_of(left.records, self._rows_logged, self._stored)
         logged = self._rows_logged.shards
         return [one for one in rows if one[0] not in logged] + [
-            (name, row, False) for name, row in logged.items() if row
+            (name, row, doubtful) for name, row in logged.items() if row
         ]
 
     def _stored(self, address: int, length: int) -> tuple[memoryview, array[int]]:
