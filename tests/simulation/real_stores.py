@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from itertools import count
 
 from sheepdog.contracts.store import DiskInfo, StoreOptions, Usage
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.toolkit.filestore.disk import Disk
 from sheepdog_store_packs import sheepdog_object_store
@@ -57,6 +58,7 @@ def real_stores(monkeypatch, directory):
     with monkeypatch.context() as patch:
         patch.setattr(SimulatedSheep, "open_store", lambda node: stores.reopen(node))
         patch.setattr(Disk, "info", info)
+        patch.setattr(LocalStore, "cover_marks", lambda *_: False)  # these logs are neither flushed nor replayed
         patch.setattr(PackFiles, "has_room", lambda files, _: stores.used(files._directory) < DISK_BYTES)
         try:
             yield stores

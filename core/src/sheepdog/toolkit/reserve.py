@@ -45,15 +45,15 @@ class Reserve:
             finally:
                 os.close(fd)
 
-    def give(self) -> bool:
-        """Frees a part of the reserve. Returns False if nothing was left."""
+    def give(self, kept_share: float = 0.0) -> bool:
+        """Frees a part of the reserve. Returns False if no more than ``kept_share`` of its full size was left."""
         try:
             size = os.stat(self._path).st_size
-            if size:
+            if has_spare := size > kept_share * RESERVE_BYTES:
                 os.truncate(self._path, max(0, size - PART_BYTES))
         except OSError:
             return False
-        return size > 0
+        return has_spare
 
     def use(self, write: Callable[[], T]) -> T:
         """The result of ``write()``, which is tried again with space from here when it finds none.

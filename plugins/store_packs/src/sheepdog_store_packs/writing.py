@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
-from sheepdog.api import StoreError, is_sparse, sum_of
+from sheepdog.api import TYPE_BITS, StoreError, StoreFull, is_sparse, sum_of
 from sheepdog_store_packs import reading
 from sheepdog_store_packs.changes import BlockChange, Kind
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of
@@ -22,6 +22,7 @@ from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import HOLE, LAYERS_MAX, Layout, Name, layer_runs, lock_number, marked_runs
 
 LOGGED_BYTES_MAX = 64 << 10  # above this, writing the data twice costs more than a flush of the pack
+KEPT_RESERVE = 0.5  # for the log and the index; inodes and ledgers may take the rest
 COPIED_BLOCKS_MAX = 256  # with one read
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -94,7 +95,14 @@ def store_new(
     disk: PackDisk, oid: int, slot: int, first: int, data: memoryview, sums: array[int], *, logged: bool
 ) -> BlockChange:
     """Writes blocks that no layout names yet. The caller adds the change before it lets a layout name them."""
-    disk.files.write(slot + (first << 12), data)
+    while True:
+        try:
+            disk.files.write(slot + (first << 12), data)
+            break
+        except StoreFull:
+            # A snapshot or a deletion that stops halfway would block its volume until there is space again.
+            if not (oid & TYPE_BITS and disk.index.reserve.give(KEPT_RESERVE)):
+                raise
     kind, kept = (Kind.DATA, bytes(data)) if logged else (Kind.STORED, b"")
     return BlockChange(kind, oid, slot, first, len(data), sums, kept)
 
