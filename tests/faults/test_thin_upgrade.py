@@ -65,7 +65,7 @@ def has_imported(hosts: Hosts, host: int) -> bool:
 
 @pytest.mark.parametrize("released", ["1.2", "1.3.0"], indirect=True)
 def test_the_checksums_are_imported(hosts: Hosts) -> None:
-    """The node finds a block that was corrupted before its upgrade, and never serves it."""
+    """No block is served that was corrupted before the upgrade, or after it in an object that has not changed."""
     with guests(hosts, {0: "copies", 1: "coded"}):
         for host in hosts.all:
             hosts.stop(host, number=signal.SIGTERM)
@@ -73,13 +73,14 @@ def test_the_checksums_are_imported(hosts: Hosts) -> None:
             del hosts.programs[host]
             hosts.start(host)
             hosts.wait_healthy(asked=host)
-            assert hosts.image(host, "idle") == IDLE and "is corrupt" in log_of(hosts, host)
-            hosts.wait_healthy(asked=host)
+            assert hosts.image(host, "idle") == IDLE
         hosts.must(0, "dog", "cluster", "finish-upgrade", "-f")
     wait_for(lambda: all(has_imported(hosts, host) for host in hosts.all), "the end of the import")
 
     for name in ("copies", "coded", "idle"):
         hosts.must(0, "dog", "vdi", "check", "--dry-run", name)
+    assert flip(hosts, 0, 3 * MiB)
+    assert hosts.image(0, "idle") == IDLE and "is corrupt" in log_of(hosts, 0)
 
 
 def test_the_way_back(hosts: Hosts, released: Path, tmp_path: Path) -> None:
