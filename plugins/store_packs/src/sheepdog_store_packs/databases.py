@@ -40,7 +40,7 @@ def open_database(path: str, option: str = "mode=rwc", *, timeout_s: float = 5.0
     """
     uri = f"file:{quote(os.fsencode(path), safe='')}?vfs={VFS}&{option}"
     connection = sqlite3.connect(
-        uri, timeout_s, uri=True, isolation_level=None, check_same_thread=False, cached_statements=512
+        uri, timeout=timeout_s, uri=True, isolation_level=None, check_same_thread=False, cached_statements=512
     )
     connection.execute("PRAGMA mmap_size = 0").fetchall()  # some builds of SQLite have another default
     return connection
