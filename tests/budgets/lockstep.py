@@ -58,8 +58,8 @@ class Node:
 
     def fill_page_cache(self):
         """A read that misses the page cache takes another path, and the kernel may evict pages at any time."""
-        packs = [path for disk in self._disks for path in disk.rglob("*.pack")]
-        assert packs
+        packs = [path for disk in self._disks for pattern in ("*.pack", "*.sums") for path in disk.rglob(pattern)]
+        assert {path.suffix for path in packs} == {".pack", ".sums"}
         for path in packs:
             with path.open("rb") as pack, open(os.devnull, "wb") as nowhere:
                 os.posix_fadvise(pack.fileno(), 0, 0, os.POSIX_FADV_RANDOM)  # it would read holes ahead
