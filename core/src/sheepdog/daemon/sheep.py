@@ -199,7 +199,7 @@ class Sheep:
         inspector = Inspector(self.state, shards, self.peers, services.executor)
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.batcher, self.spawn,
-            lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch),
+            lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,

@@ -250,15 +250,22 @@ class EpochLog:
                     self._times[epoch] = theirs.time
             self._doubtful = epoch - 1
 
-    async def ring(self, epoch: int, members: Sequence[NodeId]) -> Ring | None:
-        """The ring of an epoch, from this log or a member's; ``None`` if no log has it."""
+    async def ring(self, epoch: int, members: Sequence[NodeId], *, strict: bool = False) -> Ring | None:
+        """The ring of an epoch, from this log or a member's; ``None`` if no log has it.
+
+        :raises TransportError: as ``fetch``.
+        """
         record = await self.read(epoch)
         if record is None:
-            record = await self.fetch(members, epoch)
+            record = await self.fetch(members, epoch, strict=strict)
         return None if record is None else Ring(record.nodes, record.classes)
 
-    async def fetch(self, members: Sequence[NodeId], epoch: int) -> EpochRecord | None:
-        """The record of the first of these members that has stored the epoch."""
+    async def fetch(self, members: Sequence[NodeId], epoch: int, *, strict: bool = False) -> EpochRecord | None:
+        """The record of the first of these members that has stored the epoch.
+
+        :raises TransportError: with ``strict``, if only a member that does not answer may have it.
+        """
+        silent = None
         for node in members:
             request = Request(Op.GET_EPOCH, tgt_epoch=epoch, data_length=RECORD_BYTES_MAX)
             try:
@@ -267,6 +274,10 @@ class EpochLog:
                     record = EpochRecord.unpack(bytes(response.body), self._state.mode)
                     if epoch not in self._agreed or self._agreed[epoch] == _ids(record.nodes):
                         return record
-            except (TransportError, ProtocolError):
+            except TransportError:
+                silent = node
+            except ProtocolError:
                 continue  # another member may know
+        if strict and silent is not None:
+            raise TransportError(f"node {silent.text} does not answer, and may know the members of epoch {epoch}")
         return None

@@ -91,9 +91,12 @@ class Epochs(SessionKeeper):
 
     # ---- epochs
 
-    async def epoch_ring(self, epoch: int) -> Ring | None:
-        """The ring of an earlier epoch as it was logged; ``None`` when no member knows it."""
-        return await self.log.ring(epoch, self.other_members())
+    async def epoch_ring(self, epoch: int, *, strict: bool = False) -> Ring | None:
+        """The ring of an earlier epoch as it was logged; ``None`` when no member knows it.
+
+        :raises TransportError: with ``strict``, if only a member that does not answer may know it.
+        """
+        return await self.log.ring(epoch, self.other_members(), strict=strict)
 
     async def complete_epochs(self) -> None:
         """Fetches the epochs that this sheep's log lacks from the other members."""

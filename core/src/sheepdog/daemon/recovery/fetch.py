@@ -8,6 +8,9 @@ of an epoch are absent, they may have newer data than any that can be found, so 
 must be neither served nor deleted until one of these nodes returns. If the operator has removed them all, their writes
 are given up and the search continues, unless it would mix shards from before and after them.
 
+An epoch that no member has logged is doubtful in the same way while a member of the next one is absent: only absent
+nodes took part in it then. This holds in a thin cluster, from the last clean epoch on.
+
 A node that may have lost writes, for example with a damaged log, marks its shards stale under the current epoch. Such a
 replica is used only if no other replica node has a live one.
 
@@ -50,7 +53,8 @@ logger = logging.getLogger(__name__)
 
 RINGS_MAX = 4096
 
-RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]  # of an epoch; None if no node knows it
+# The ring of an epoch, or None if no member knows it. Raises TransportError if only a silent member may know it.
+RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]
 Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
@@ -113,24 +117,27 @@ class Finder(Asker):
     ) -> None:
         super().__init__(state, peers, executor, reader, shared, pace, shards)
         self._ring_of = ring_of
-        self._rings: dict[int, Ring | None] = {}
+        self._rings: dict[int, Ring] = {}
+        self._unknown: dict[int, int] = {}  # for an epoch that no member knew, the epoch in which they were asked
 
     def forget_rings(self) -> None:
         """Clears the cache of rings, because the epoch log belongs to another cluster now, or has more epochs."""
-        self._rings = {}
+        self._rings, self._unknown = {}, {}
 
     async def ring(self, epoch: int) -> Ring | None:
-        """The ring of an epoch, which is cached; ``None`` if it is unknown."""
-        if epoch == self._state.epoch:
+        """As ``RingOf``, with a cache."""
+        now = self._state.epoch
+        if epoch == now:
             return self._state.ring
-        if epoch not in self._rings:
+        if epoch not in self._rings and self._unknown.get(epoch) != now:
             if len(self._rings) >= RINGS_MAX:
                 self._rings = {}
-            found = await self._ring_of(epoch)
-            if found is None:
-                logger.warning("epoch=%d is unknown here, clients may see old data", epoch)
-            self._rings[epoch] = found
-        return self._rings[epoch]
+            if (found := await self._ring_of(epoch)) is not None:
+                self._rings[epoch] = found
+            else:
+                logger.warning("no member knows the members of epoch=%d", epoch)
+                self._unknown[epoch] = now
+        return self._rings.get(epoch)
 
     async def find(
         self,
@@ -188,12 +195,15 @@ class Finder(Asker):
         newest: dict[tuple[NodeId, int], Answer] = {}  # the answers of nodes that had nothing for a later epoch
         trouble: TransportError | None = None
         fellows: set[NodeId] | None = None
-        removed = 0
+        removed, later = 0, state.ring
         for older in range(epoch, epoch - 1 if live_only else self._coded_since(oid, placement) - 1, -1):
             ring = await self.ring(older)
             if ring is None:
-                continue
-            replica_nodes = placement.replica_nodes_in(ring)
+                if older < clean_epoch or not self._lacks_member_of(later):
+                    continue
+                found.doubtful, found.since = True, found.since or older
+                break
+            replica_nodes, later = placement.replica_nodes_in(ring), ring
             if not replica and older < epoch:
                 away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
             if clean_epoch and older < clean_epoch and not found.parts:
@@ -295,6 +305,11 @@ class Finder(Asker):
                     found.own = answer.version
                 break
         return found
+
+    def _lacks_member_of(self, ring: Ring) -> bool:
+        """Whether a thin cluster waits for a member of that ring, which may know the epochs before it."""
+        absent = {node.id.text for node in ring.nodes}.difference(node.id.text for node in self._state.members)
+        return self._state.thin and not absent <= self._shared.removed_nodes
 
     def _coded_since(self, oid: int, placement: Placement) -> int:
         """The first epoch whose shards fit the present ones."""

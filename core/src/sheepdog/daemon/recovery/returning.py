@@ -15,7 +15,7 @@ from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.unchanged import changed_in_absence
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError, StoreDeviceError
+from sheepdog.errors import SheepdogError, StoreDeviceError, TransportError
 from sheepdog.model.node import Node
 
 logger = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class Returning:
         self._marker.clear()
         epoch = await self._surely_valid(epoch)
         unchecked = self._unchecked(epoch)
-        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
+        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring(one)) is not None]
         while True:
             try:
                 await self._marker.retire_unchecked(rings)
@@ -104,6 +104,13 @@ class Returning:
                 logger.warning("cannot mark objects stale, will retry: %s", error)
                 await anyio.sleep(RETRY_S)
 
+    async def _ring(self, epoch: int) -> Ring | None:
+        """The ring of an epoch in which this node took part. Its join does not wait for a silent member."""
+        try:
+            return await self._ring_of(epoch)
+        except TransportError:
+            return None
+
     async def _surely_valid(self, epoch: int) -> int:
         """``epoch``, or the last one that the live shards were checked against if this node has a new address.
 
@@ -112,6 +119,6 @@ class Returning:
         noted = self._shared.notes.progress
         if noted.ctime != self._state.ctime or not 0 < noted.retired < epoch:
             return epoch
-        ring = await self._ring_of(epoch)
+        ring = await self._ring(epoch)
         moved = ring is not None and all(node.id != self._state.me.id for node in ring.nodes)
         return noted.retired if moved else epoch
