@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from sheepdog.daemon.cluster import connectivity
+from sheepdog.daemon.cluster.transfer import FrozenStates
 from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, Guest, MiB, make_disk
@@ -132,6 +133,33 @@ def test_joiner_that_cannot_reach_the_members():
         assert guest.longest_s < STALL_S
         simulation.heal()
         await simulation.settled()
+
+    simulate(1, scenario)
+
+
+def test_joiner_that_cannot_reach_the_oldest_member(monkeypatch):
+    """It gets the state of the cluster from another member, so the survey drops only the host that neither reaches."""
+    answer, cuts = FrozenStates.answer, []
+    monkeypatch.setattr(FrozenStates, "answer", lambda *arguments: (cuts.pop() if cuts else answer)(*arguments))
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, OBJECTS)
+        here = simulation.nodes[1]
+        guest = await Guest.open(here)
+        await simulation.kill(2)
+        await simulation.settled()
+        epoch = here.sheep.state.epoch
+
+        async def cut_and_answer(frozen, request):
+            cut(simulation, (2, 0), (1, 0))
+            return await answer(frozen, request)
+
+        cuts.append(cut_and_answer)
+        await simulation.restart(2)
+        await simulation.until(lambda: members(here) == [0, 1, 2], "the join")
+        await keep_writing(guest, 20)
+
+        assert (members(here), here.sheep.state.epoch) == ([1, 2], epoch + 2)
 
     simulate(1, scenario)
 

@@ -108,7 +108,7 @@ class Connectivity:
 
     def _matters(self, node: NodeId) -> bool:
         state = self._state
-        if node == self._membership.welcomer:
+        if node in self._membership.welcomers():
             return True
         return state.status is ClusterStatus.OK and any(member.id == node for member in state.members)
 
@@ -116,8 +116,11 @@ class Connectivity:
         """Probes the node until it answers, or is no member."""
         try:
             while self._matters(node) and not await self._probes.reaches(node, SUSPECT_S):
-                if node == self._membership.welcomer:
+                if (welcomers := self._membership.welcomers()) == [node]:
                     self._leave({node})  # a joiner without the state of the cluster cannot take part in a survey
+                elif node in welcomers:
+                    # If the fault is that member's, the survey must see this sheep's path too, or it may drop another.
+                    self._membership.skip_welcomer(node)
                 elif self._matters(node):
                     if node not in self.unreachable:
                         logger.warning("node=%s does not answer on the data path", node.text)

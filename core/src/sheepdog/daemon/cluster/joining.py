@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+import anyio
+
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.cluster import messages
@@ -66,7 +68,8 @@ class Joining(Epochs):
         self.objections: list[Callable[[Member], str | None]] = []  # give further reasons to refuse a joiner
         self.clock_checks: list[Callable[[], Awaitable[bool]]] = []  # return whether this sheep leaves for its clock
         self.frozen = FrozenStates()
-        self.welcomer: NodeId | None = None  # while this sheep fetches the state of the cluster from it
+        self._welcomers: list[NodeId] = []  # while this sheep fetches the state of the cluster, whom it may ask
+        self._fetching: anyio.CancelScope
         self._transport, proof = services.transport, services.transport.proof
         self._speaks = messages.PLAIN if proof is None else messages.TLS | (0 if proof.needed else messages.PLAIN)
         self.known = known
@@ -217,18 +220,28 @@ class Joining(Epochs):
         later = self.metadata.supersedes(greeting)
         return self.log.is_newer(greeting, self.epoch_nodes) if later is None else later
 
+    def welcomers(self) -> list[NodeId]:
+        """The members from which this sheep is fetching the state of the cluster, in the order in which it asks."""
+        return [node for node in self._welcomers if node in self._older]
+
+    def skip_welcomer(self, node: NodeId) -> None:
+        """Stops asking one of the ``welcomers``, which does not answer."""
+        self._welcomers.remove(node)
+        self._fetching.cancel()
+
+    async def _fetch_state(self, sender: NodeId) -> bytes | None:
+        # Only older members can have the state that was frozen for this sheep.
+        self._welcomers = sorted(self._older, key=lambda node: node != sender)
+        try:
+            while True:
+                with anyio.CancelScope() as self._fetching:
+                    return await fetch(self._peers, self._nonce, self.welcomers)
+        finally:
+            self._welcomers = []
+
     async def _adopt(self, sender: NodeId) -> None:
         """Fetches and adopts the cluster's state, after this sheep was welcomed."""
-
-        def candidates() -> list[NodeId]:
-            # Only older members can have the state that was frozen for this sheep.
-            return sorted(self._older, key=lambda node: node != sender)
-
-        self.welcomer = sender
-        try:
-            data = await fetch(self._peers, self._nonce, candidates)
-        finally:
-            self.welcomer = None
+        data = await self._fetch_state(sender)
         if data is None:
             # All older members have left. Younger ones may have a newer state, and take this sheep for the oldest.
             logger.warning("no member is left that could transfer the cluster state")
