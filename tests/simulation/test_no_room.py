@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import striped_undo
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.management.errors import Unsafe
 from sheepdog.wire.results import Result
@@ -73,6 +74,31 @@ def test_failed_write(stores, monkeypatch, redundancy, restart):
         audit = Audit({node.number: stores.of(node) for node in simulation.nodes}, OBJECTS)
         assert not list(audit.faults_at_rest([volume.vid]))
         assert await views(simulation) == seen and (await manager.health()).state == "healthy"
+
+    run(scenario)
+
+
+def test_read_while_a_rollback_has_no_room(stores, monkeypatch):
+    """One host refuses a write, and another has no room to roll it back. The remaining shards serve reads."""
+    put_back = striped_undo.put_back
+
+    async def scenario(simulation):
+        def refuse_on_one_host(store, record, durable):
+            if store.engine is stores.of(simulation.nodes[2]):
+                raise StoreFull("no space for the old bytes")
+            put_back(store, record, durable)
+
+        await cluster(simulation, 4, "2:2")
+        before = await views(simulation, at=0)
+        monkeypatch.setattr(striped_undo, "put_back", refuse_on_one_host)
+        stores.fill[1] = FULL
+        guest = await Guest.open(simulation.nodes[0])
+        for index in range(OBJECTS):
+            with pytest.raises(SheepdogError):
+                await guest.write(index * MiB, b"n" * 16 * BLOCK)
+        await guest.volume.aclose()
+
+        assert await views(simulation, at=0) == before
 
     run(scenario)
 

@@ -129,8 +129,13 @@ class Striped:
                 else:
                     read(result, data)
 
+            def read_the_rest(result: int, data: Any) -> None:  # Any: as above
+                read(Result.NETWORK_ERROR if result == Result.NO_OBJ else result, data)
+
             def resolved(result: int) -> None:
-                if result:
+                if result == Result.NO_SPACE:  # a full node cannot roll its shard back, and refuses to read it
+                    self.read_alone(oid, offset, length, placement, read_the_rest)
+                elif result:
                     read(result, None)
                 else:
                     self.read_alone(oid, offset, length, placement, tried)

@@ -342,6 +342,8 @@ class ShardUndo:
     def resolve(self, oid: int, need: int, done: Callable[[int], None]) -> None:
         """Rolls back or keeps the object's interrupted change, as part of an exclusive change.
 
+        NO_SPACE means that all nodes have applied the decision, except full ones, whose shards are ``is_half_way``.
+
         :param need: the number of shards that suffice to compute the object.
         """
         Resolve(self, oid, need, done).start(self.members())
@@ -574,7 +576,8 @@ class Resolve:
         self._left = len(nodes) + 1
 
         def told(result: int) -> None:
-            self._result = self._result or result
+            if result and self._result in (0, Result.NO_SPACE):
+                self._result = result
             self._one(lambda: self._done(0))
 
         for node in nodes:
