@@ -35,8 +35,8 @@ def _single_replica_volumes(storedir: StoreDirectory) -> list[str]:
     config = storedir.read_config()
     if config is None:
         return []
-    copies = [one.rows for data in storedir.read_metadata() if (one := log.unpack(data, config.ctime))]
-    rows = max(copies, key=lambda one: one.position.rank).texts(VID) if copies else {}
+    stored = log.newest(storedir.read_metadata(), config.ctime)
+    rows = stored.rows.texts(VID) if stored else {}
     states = (
         map(unpack_row, rows.values())
         if rows

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import anyio
@@ -56,6 +57,12 @@ def unpack(data: bytes, ctime: int) -> Stored | None:
     return None if rows is None else Stored(rows, end == len(data))
 
 
+def newest(copies: Iterable[bytes], ctime: int) -> Stored | None:
+    """The newer of the file and its copy, and the intact one if they are equally new."""
+    found = (one for data in copies if (one := unpack(data, ctime)))
+    return max(found, key=lambda one: (one.rows.position.rank, one.intact), default=None)
+
+
 class Log:
     """Writes one node's copy. Changes that come during a write share the next one."""
 
@@ -69,13 +76,8 @@ class Log:
         self._room = 0  # for changes, until the next snapshot
 
     async def read(self, ctime: int) -> Stored | None:
-        """The newer of the file and its copy."""
-
-        def read() -> list[Stored]:
-            return [one for data in self._backend.storedir.read_metadata() if (one := unpack(data, ctime))]
-
-        copies = await self._backend.executor.run(read)
-        found = max(copies, key=lambda one: (one.rows.position.rank, one.intact), default=None)
+        """As ``newest``."""
+        found = await self._backend.executor.run(lambda: newest(self._backend.storedir.read_metadata(), ctime))
         if found is not None and not found.intact:
             logger.warning("the file of metadata ends with a damaged record, and may lack the last changes")
         return found
