@@ -56,14 +56,14 @@ async def handed_over(simulation, stores, purge, redundancy):
     return min(key for key in stale(stores) if stores[3].exists(key))
 
 
-async def spoil(simulation, stores, *keys):
-    """The first block of the live shards goes bad, and the scrub finds that."""
+async def spoil(simulation, stores, *keys, stale_too=True):
+    """The first block of the shards goes bad, and the scrub finds that."""
     for store in stores.values():
-        for key in filter(store.exists, keys):
-            (disk,) = store.engine._disks.open
-            disk.seal()  # the pack has the blocks from now on
-            shards = packed_shards(Path(disk.disk.path))
-            next(one for one in shards if one.live and one.name.key == key).overwrite(b"rotten", 0)
+        (disk,) = store.engine._disks.open
+        disk.seal()  # the pack has the blocks from now on
+        for shard in packed_shards(Path(disk.disk.path)):
+            if shard.name.key in keys and (shard.live or stale_too):
+                shard.overwrite(b"rotten", 0)
     scrubbers = [node.sheep.scrubber for node in simulation.running()]
     for scrubber in scrubbers:
         scrubber.start()
@@ -73,7 +73,7 @@ async def spoil(simulation, stores, *keys):
 
 @pytest.mark.parametrize("redundancy", ["1", pytest.param("2:1", marks=pytest.mark.slow)])
 def test_corrupt_beyond_repair(stores, purge, redundancy):
-    """The stale shard is the last good data. The other stale shards go, and that one goes with its volume."""
+    """The other stale shards go, and that of the damaged object goes with its volume."""
 
     async def scenario(simulation):
         key = await handed_over(simulation, stores, purge, redundancy)
@@ -87,6 +87,18 @@ def test_corrupt_beyond_repair(stores, purge, redundancy):
 
         await api(simulation, 0).delete_volume("disk")
         await simulation.until(lambda: not stale(stores), "the cleanup", 700)
+
+    run(scenario, setup="init")
+
+
+def test_the_stale_shard_repairs_its_replacement(stores, purge):
+    async def scenario(simulation):
+        key = await handed_over(simulation, stores, purge, "1")
+
+        await spoil(simulation, stores, key, stale_too=False)
+
+        assert simulation.nodes[3].sheep.scrubber.status()["repaired"] == 1
+        assert not stores[3].engine.bad_blocks(key)
 
     run(scenario, setup="init")
 

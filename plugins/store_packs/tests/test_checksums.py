@@ -41,21 +41,27 @@ def test_no_file_for_each_object(disk):
 
     assert len(list(disk.glob("packs/*.sums"))) == 1
     with closing(thin_store(disk)) as store:
-        assert store.known(KEYS[1]) and store.bad_blocks(KEYS[0]) == store.bad_blocks(key(2)) == [1]
+        assert store.known(KEYS[1]) and [*store.bad_blocks(KEYS[0])] == [*store.bad_blocks(key(2))] == [1]
 
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_partial_write_does_not_hide_a_bad_block(disk, shared):
-    """That also holds if the block moves to another slot, and after a kill."""
+    """Only a replay makes it. The block stays bad if it moves to another slot, and after a kill."""
     with closing(thin_store(disk)) as store:
         if shared:
             snapshot(store, KEYS[0], key(2))
         corrupt(store, KEYS[0], BLOCK)
-        store.write(KEYS[0], b"xy", offset_bytes=2 * BLOCK - 1, durable=True)
+        assert not store.try_write(KEYS[0], b"xy", offset_bytes=2 * BLOCK - 1)
+        with pytest.raises(ShardCorrupt):
+            store.write(KEYS[0], b"xy", offset_bytes=2 * BLOCK - 1, durable=True)
+        former = store.bad_blocks(KEYS[0])
+        with store.replaying():
+            store.write(KEYS[0], b"xy", offset_bytes=2 * BLOCK - 1, durable=True)
         image = killed(disk, disk.with_name("image"))
 
     with closing(thin_store(image)) as store:
-        assert store.bad_blocks(KEYS[0]) == [1] and get(store, KEYS[0], 2, 2 * BLOCK) == b"yo"
+        assert [*store.bad_blocks(KEYS[0])] == [1] and get(store, KEYS[0], 2, 2 * BLOCK) == b"yo"
+        assert store.bad_blocks(KEYS[0]) != former
 
 
 DAMAGES = {
@@ -95,7 +101,7 @@ def test_a_wrong_bit_in_a_side_file_costs_one_block(disk):
         os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, BLOCK + 4)[0] ^ 1]), BLOCK + 4)
 
     with closing(thin_store(disk)) as store:
-        assert [store.bad_blocks(one) for one in KEYS] == [[1], *[[]] * 5]
+        assert [[*store.bad_blocks(one)] for one in KEYS] == [[1], *[[]] * 5]
         with pytest.raises(ShardCorrupt):
             get(store, KEYS[0])
         assert store.accept(KEYS[0], store.stored_digest(KEYS[0])) and get(store, KEYS[0]) == OLD

@@ -86,7 +86,7 @@ def use(store):
 def assert_verified(store):
     for one in (INTACT, WRITTEN, COPIED, *store.existing([COPY])):
         assert get(store, one) in (CONTENT, CHANGED) and store.known(one), one
-    assert store.bad_blocks(ROTTEN) == [1] and get_stale(store, STALE, 3) == get(store, BUSY) == CONTENT
+    assert [*store.bad_blocks(ROTTEN)] == [1] and get_stale(store, STALE, 3) == get(store, BUSY) == CONTENT
     assert store.vouched(STALE, offset_bytes=0, length_bytes=SIZE, epoch=3) and list(store.unknown_keys()) == [BUSY]
 
 

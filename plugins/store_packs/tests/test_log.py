@@ -272,4 +272,4 @@ def test_accepting_a_shard_during_a_large_write(store, disk, monkeypatch):
 
     for image in images:
         with closing(thin_store(image)) as again:
-            assert again.bad_blocks(ONE) == []
+            assert [*again.bad_blocks(ONE)] == []

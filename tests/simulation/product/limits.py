@@ -28,7 +28,7 @@ from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 
 from .plan import WITNESS
 
-REPAIR_BY_BLOCK = False
+REPAIR_BY_BLOCK = True
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 

@@ -29,6 +29,13 @@ class Incoming(ABC):
         """As ``write`` at offset 0, for whole blocks whose checksums the caller has computed (since API 1.3)."""
         self.write(data, offset_bytes=0)
 
+    def write_with_checksums(self, data: Buffer, sums: array[int]) -> bool:
+        """Writes the whole content, and gives its blocks these checksums, even wrong ones (since API 1.4).
+
+        A checksum of 0 leaves its block unverified. Only a ``ChecksummedStore`` does this; others return False.
+        """
+        return False
+
     def take(self, source: ShardKey) -> bool:
         """Copies the content from another live shard, which has the same size and does not change.
 

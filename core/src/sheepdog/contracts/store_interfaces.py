@@ -302,10 +302,12 @@ class ChecksummedStore(OrderedCommits):
         """As ``summary``. It also returns ``None`` if there is no such shard."""
 
     @abstractmethod
-    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> list[int]:
-        """The numbers of the blocks that differ from their checksums, in ascending order. Reads the whole version.
+    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> dict[int, int]:
+        """The stored checksum of each block that differs from it, by the block's number. Reads the whole version.
 
-        The other blocks stay readable and writable, and a write of a whole bad block repairs it.
+        The other blocks stay readable and writable, and a write of a whole bad block repairs it. Core takes any content
+        with that checksum for the right one. So a write to a part of a bad block either raises ``ShardCorrupt``, or
+        leaves it bad with another checksum. Core creates shards with bad blocks by ``Incoming.write_with_checksums``.
 
         :raises ObjectNotFound: there is no such version.
         """

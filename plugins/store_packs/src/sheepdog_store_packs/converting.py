@@ -40,6 +40,8 @@ from sheepdog_store_packs.store import PackedStore
 
 T = TypeVar("T")
 
+NO_CONTENT = 1  # a checksum that stands for none
+
 
 class ConvertingStore(PackedStore):
     """Answers each call from the packs, or else from the files."""
@@ -142,17 +144,18 @@ class ConvertingStore(PackedStore):
     def unknown_keys(self) -> Iterator[ShardKey]:
         return chain(filterfalse(self._files.known, self._files.keys()), super().unknown_keys())
 
-    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> list[int]:
+    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> dict[int, int]:
         return self._either(super().bad_blocks, self._bad_blocks_of_file, key, epoch=epoch)
 
-    def _bad_blocks_of_file(self, key: ShardKey, *, epoch: int | None) -> list[int]:
-        files, block, bad = self._files, memoryview(bytearray(BLOCK_BYTES)), []
+    def _bad_blocks_of_file(self, key: ShardKey, *, epoch: int | None) -> dict[int, int]:
+        """The former store does not tell its checksums, so these match no content."""
+        files, block, bad = self._files, memoryview(bytearray(BLOCK_BYTES)), {}
         read = partial(files.read_into, key) if epoch is None else partial(files.read_stale_into, key, epoch)
         for number in range(block_count(files.size(key) if epoch is None else files.stale_size(key, epoch))):
             try:
                 read(block, offset_bytes=number << 12)
             except ShardCorrupt:
-                bad.append(number)
+                bad[number] = NO_CONTENT
         return bad
 
     def accept(self, key: ShardKey, digest: bytes) -> bool:

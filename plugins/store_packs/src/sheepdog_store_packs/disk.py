@@ -47,7 +47,7 @@ class PackDisk(OpenedDisk):
         """The versions that have lost blocks, with their families. They have rows, but no lookup finds them."""
         self.reclaims = 0
         """Grows before blocks are freed or become writable. Readers check it."""
-        self.refuses_when_full = True
+        self.replaying = False
         self.filesystem = filesystem_of(disk.path)
         self.punched: dict[int, int] = {}
         """On btrfs, the bytes that were punched out of each slot since it was rewritten (``rewriting``)."""
@@ -302,7 +302,7 @@ class PackDisk(OpenedDisk):
 
     def check_room(self, name: Name, length: int) -> None:
         """:raises StoreFull: the disk is too full for ``length`` new bytes of a guest's data."""
-        if self.refuses_when_full and not name.oid & TYPE_BITS and not self.files.has_room(length):
+        if not self.replaying and not name.oid & TYPE_BITS and not self.files.has_room(length):
             raise StoreFull(f"no space on {self.disk.path} for {length} bytes more")
 
     def put(self, name: Name, layout: Layout | None, flush: Iterable[int] = ()) -> None:

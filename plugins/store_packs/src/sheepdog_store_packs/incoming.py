@@ -60,6 +60,11 @@ class IncomingShard(Incoming):
             raise self._disk.trouble(error, "receiving a shard") from error
         self._pieces[offset_bytes] = len(data)
 
+    def write_with_checksums(self, data: Buffer, sums: array[int]) -> bool:
+        self.write(data, offset_bytes=0)
+        self._sums = sums
+        return True
+
     def take(self, source: ShardKey) -> bool:
         if self._store.size(source) != self._size_bytes:
             return False

@@ -209,7 +209,7 @@ class PackedReads(ChecksummedStore, DirectFiles):
             if complete:
                 disk.confirm_checksums(doubts)
 
-    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> list[int]:
+    def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> dict[int, int]:
         with self._locked(name_of_version(key, epoch)) as found:
             return verifying.bad_blocks(*found)
 

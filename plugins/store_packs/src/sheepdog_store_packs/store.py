@@ -81,12 +81,12 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
     @contextmanager
     def replaying(self) -> Iterator[None]:
         for disk in self._disks.open:
-            disk.refuses_when_full = False
+            disk.replaying = True
         try:
             yield
         finally:
             for disk in self._disks.open:
-                disk.refuses_when_full = True
+                disk.replaying = False
 
     @property
     def reclaim_wanted(self) -> bool:

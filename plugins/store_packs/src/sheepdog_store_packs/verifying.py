@@ -28,9 +28,9 @@ def parts(disk: PackDisk, layout: Layout) -> Iterator[tuple[int, memoryview, arr
         yield at >> 12, content, sums
 
 
-def bad_blocks(disk: PackDisk, layout: Layout) -> list[int]:
-    """The numbers of the blocks that differ from their checksums."""
-    return [first + block for first, content, sums in parts(disk, layout) for block in mismatches(content, sums)]
+def bad_blocks(disk: PackDisk, layout: Layout) -> dict[int, int]:
+    """The checksums of the blocks that differ from them, by block."""
+    return {first + at: sums[at] for first, content, sums in parts(disk, layout) for at in mismatches(content, sums)}
 
 
 def accept(disk: PackDisk, name: Name, layout: Layout, digest: bytes) -> bool:

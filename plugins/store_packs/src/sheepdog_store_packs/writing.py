@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
-from sheepdog.api import TYPE_BITS, StoreError, StoreFull, is_sparse, sum_of
+from sheepdog.api import REPLICA, TYPE_BITS, ShardCorrupt, StoreError, StoreFull, is_sparse, sum_of
 from sheepdog_store_packs import reading
 from sheepdog_store_packs.changes import BlockChange, Kind
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of
@@ -48,13 +48,15 @@ def write(
 
     :param syncs: the caller syncs the object before it reuses the buffer, or else calls ``copy_lent_data``.
     :raises StoreFull: the shard has not changed.
+    :raises ShardCorrupt: neither has it; the write is to a part of a replica's bad block.
     """
     if not data or overwrite_small(disk, name.oid, layout, data, offset):
         return True
     if offset + len(data) > layout.size:
         raise StoreError(f"oid={name.oid:016x} has {layout.size} bytes, and the write ends at {offset + len(data)}")
     partial = bool(offset & INSIDE or (offset + len(data) & INSIDE and offset + len(data) < layout.size))
-    if (whole := _whole_blocks(disk, layout, data, offset, wait) if partial else (data, checksums_of(data))) is None:
+    whole = _whole_blocks(disk, name, layout, data, offset, wait) if partial else (data, checksums_of(data))
+    if whole is None:
         return False
     (data, sums), first = whole, offset >> 12
     old = layout.layers[first : first + len(sums)]
@@ -129,27 +131,38 @@ def _set_layers(disk: PackDisk, name: Name, layout: Layout, first: int, new: byt
 
 
 def _whole_blocks(
-    disk: PackDisk, layout: Layout, data: memoryview, offset: int, wait: bool
+    disk: PackDisk, name: Name, layout: Layout, data: memoryview, offset: int, wait: bool
 ) -> tuple[memoryview, array[int]] | None:
     """The data with the rest of its first and last block, and their checksums.
 
-    If the rest cannot be verified, the block keeps its checksum. So it stays unknown, or it stays corrupt.
+    An unverified block stays so. A replica refuses the write to a bad block, which can still be repaired then. A replay
+    and an erasure-coded shard must take it. The block then stays bad, and its former content no longer matches.
     """
     begin, end = offset & ~INSIDE, offset + len(data)
     wide = memoryview(bytearray(min(end + INSIDE & ~INSIDE, layout.size) - begin))
-    kept: dict[int, int] = {}
+    unverified, bad = list[int](), list[int]()
     for at in {0, end - 1 - begin & ~INSIDE}:
         block = wide[at : at + BLOCK_BYTES]
         if begin + at < offset or begin + at + len(block) > end:
             if (found := reading.load(disk, layout, block, begin + at >> 12, wait=wait)) is None:
                 return None
-            if found[0] != sum_of(block):
-                kept[at >> 12] = found[0] or UNKNOWN
+            if found[0] == sum_of(block):
+                continue
+            if found[0] in (0, UNKNOWN):
+                unverified.append(at >> 12)
+            elif name.shard != REPLICA or disk.replaying:
+                bad.append(at >> 12)
+            elif wait:
+                raise ShardCorrupt(name.oid, name.shard, str(reading.BadBlock(begin + at >> 12)))
+            else:
+                return None
     wide[offset - begin : end - begin] = data
     sums = checksums_of(wide)
-    for block_number, value in kept.items():
-        sums[block_number] = value
-    if kept:
+    for number in bad:
+        sums[number] ^= 0xAAAAAAAA
+    for number in unverified:
+        sums[number] = UNKNOWN
+    if unverified:
         disk.blocks.note(sums)
     return wide, sums
 

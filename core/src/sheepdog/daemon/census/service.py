@@ -25,12 +25,7 @@ from sheepdog.daemon.interfaces import Backend, PeerCaller, Spawn
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.recovery.peer_queries import (
     AllowanceQuery,
-    LiveQuery,
     ObjectsQuery,
-    RecordQuery,
-    RelativeQuery,
-    ReplicasQuery,
-    SumsQuery,
 )
 from sheepdog.daemon.requests.decoding import decode
 from sheepdog.daemon.state import SheepState
@@ -153,12 +148,10 @@ class Censuses:
                 return await self._objects(inventory, ObjectsQuery.unpack(question))
             case AllowanceQuery.do:
                 return await self._backend.recovery.answer(question)
-            case RecordQuery.do | ReplicasQuery.do | LiveQuery.do | SumsQuery.do | RelativeQuery.do if (
-                inventory is not None
-            ):
-                return await self._backend.recovery.answer(question)
             case "rebuild" if inventory is not None:
                 return {"started": self._rebuild(messages.integer(question, "epoch"))}
+            case _ if inventory is not None:
+                return await self._backend.recovery.answer(question)
         raise InvalidParameters("unknown question of a census")
 
     async def _objects(self, inventory: Inventory, query: ObjectsQuery) -> Fields:

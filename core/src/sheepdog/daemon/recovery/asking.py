@@ -6,7 +6,7 @@ import logging
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
 
@@ -17,6 +17,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import differences, fingerprints
+from sheepdog.daemon.recovery.bad_blocks import BadBlocks
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.shard_writer import PieceWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
@@ -49,7 +50,7 @@ Base: TypeAlias = Callable[[], bytearray | None]
 
 
 class NotUnderstood(SheepdogError):
-    """A node cannot list fingerprints: its release is too old, or it has no C extension."""
+    """A node cannot list fingerprints or bad blocks, because of its release or store, or a missing C extension."""
 
 
 @dataclass(slots=True)
@@ -65,6 +66,7 @@ class Answer:
     reserved: bool = False  # the shard's space is preallocated, in a thin cluster
     sums: array[int] | None = None  # the block checksums of the whole content, if this node has computed them
     suspect: bool = False  # no bytes were asked for, and the node knows of damage (``Shards.suspects``)
+    bad: BadBlocks = field(default_factory=dict)  # the blocks that the content lacks, if ``salvage`` has asked
 
     @property
     def is_intact(self) -> bool:

@@ -21,6 +21,7 @@ from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.salvage import Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
@@ -54,6 +55,7 @@ class Missing:
         shard_writer: ShardWriter,
         references: ReferenceChecker,
         finder: Finder,
+        salvage: Salvage | None,
         index: StaleIndex,
         state: SheepState,
         placer: Placer,
@@ -69,6 +71,7 @@ class Missing:
         self._writer = shard_writer
         self._references = references
         self._finder = finder
+        self._salvage = salvage
         self._index = index
         self._state = state
         self._placer = placer
@@ -221,6 +224,9 @@ class Missing:
         found = await self._finder.find(oid, placement, 1, clean_epoch, skip_own=True, receive=receive, base=base)
         if not found.parts:
             found = await search_elsewhere(oid, placement, 1, found, self._finder, self._shared, self._references)
+        if not found.parts and found.corrupt and self._salvage and (shard := await self._salvage.fetch(oid, placement)):
+            store_it = partial(self._writer.salvaged, key, shard.pack(), replace=False)
+            return self._refusal(key, generation) or await result_of(self._batcher, store_it)
         if not found.parts and found.doubtful and not found.corrupt and newest >= self._state.epoch:
             found = Found(version=newest, own=newest)  # it may lack writes, but no other node has the object
         elif not found.parts:
@@ -234,11 +240,8 @@ class Missing:
         """Stores the shard that was found, if it still belongs here."""
         if not await self._references.again(key.oid, found.version):
             return Result.NO_OBJ
-        if self._shared.generation != generation:
-            return Result.OLD_NODE_VER
-        # No await from this check to the shard's queue: a removal that comes later waits there.
-        if self._shared.removed_here(key.oid):
-            return Result.NO_OBJ
+        if refusal := self._refusal(key, generation):
+            return refusal
         if found.own:
             return await self._writer.revive(key, found.own)
         if found.incoming is not None:
@@ -250,6 +253,15 @@ class Missing:
             incoming = self._writer.shards.store.receive(key, size, sparse=sparse)
             return await self._writer.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
         return await self._writer.store(key, content, size, sparse=sparse, vouched=found.vouched)
+
+    def _refusal(self, key: ShardKey, generation: int) -> int:
+        """Why a fetched shard must not be stored, or 0.
+
+        The caller must not await between this check and the shard's queue, where a later removal waits.
+        """
+        if self._shared.generation != generation:
+            return Result.OLD_NODE_VER
+        return Result.NO_OBJ if self._shared.removed_here(key.oid) else 0
 
     def _not_found(self, key: ShardKey, found: Found) -> int:
         if not found.doubtful or self._references.heirless(key.oid):

@@ -16,6 +16,7 @@ from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.node import NodeId
 
 SHARDS_MAX = 256  # in one request
+BLOCKS_MAX = 64
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,29 @@ class ReplicasQuery(BatchQuery):
     digests: Sequence[object]
 
 
-def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery:
+@dataclass(frozen=True)
+class BadBlocksQuery(Query):
+    """Asks for the bad blocks of the live shard, or of a version that was valid in the epoch ``since`` or later."""
+
+    do = "bad"
+    epoch: int
+    oid: int
+    index: int
+    since: int
+
+
+@dataclass(frozen=True)
+class BlocksQuery(Query):
+    """Asks for up to ``BLOCKS_MAX`` blocks of each version, as they are stored. ``shards`` is 0 for replicas."""
+
+    do = "blocks"
+    epoch: int
+    oid: int
+    shards: int
+    blocks: Sequence[int]
+
+
+def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlocksQuery | BlocksQuery:
     """The query that recovery has to answer. The census answers an ``ObjectsQuery``.
 
     :raises InvalidParameters: the query is unknown.
@@ -117,6 +140,11 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery:
 
     def number(key: str) -> int:
         return messages.integer(fields, key)
+
+    def within(value: object, first: int, end: int) -> int:
+        if not isinstance(value, int) or not first <= value < end:
+            raise ProtocolError(f"{value!r} is not a number from {first} to {end - 1}")
+        return value
 
     match fields.get("do"):
         case AllowanceQuery.do:
@@ -131,6 +159,13 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery:
             return RelativeQuery(number("epoch"), _keys(fields), number("field"))
         case ReplicasQuery.do:
             return ReplicasQuery(number("epoch"), _keys(fields), number("bytes"), messages.sequence(fields, "digests"))
+        case BadBlocksQuery.do:
+            oid, index = within(fields.get("oid"), 0, 1 << 64), within(fields.get("index"), -1, 32)
+            return BadBlocksQuery(number("epoch"), oid, index, number("since"))
+        case BlocksQuery.do:
+            oid, shards = within(fields.get("oid"), 0, 1 << 64), within(fields.get("shards"), 0, 32)
+            blocks = [within(block, 0, 1 << 20) for block in messages.sequence(fields, "blocks")[:BLOCKS_MAX]]
+            return BlocksQuery(number("epoch"), oid, shards, blocks)
     raise InvalidParameters("unknown question of a census")
 
 

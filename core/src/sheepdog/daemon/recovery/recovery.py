@@ -43,7 +43,7 @@ from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.patching import Patcher
-from sheepdog.daemon.recovery.peer_queries import AllowanceQuery, Ask, RecordQuery
+from sheepdog.daemon.recovery.peer_queries import AllowanceQuery, Ask, BadBlocksQuery, BlocksQuery, RecordQuery
 from sheepdog.daemon.recovery.planner import Planner
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
@@ -51,6 +51,7 @@ from sheepdog.daemon.recovery.resyncer import InspectAll, Resyncer
 from sheepdog.daemon.recovery.returning import Returning
 from sheepdog.daemon.recovery.run_state import PREPARING, RECOVERING, Causes, RunState
 from sheepdog.daemon.recovery.runner import Runner
+from sheepdog.daemon.recovery.salvage import Salvage
 from sheepdog.daemon.recovery.saved_progress import SavedProgress
 from sheepdog.daemon.recovery.serve import VersionServer
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
@@ -129,9 +130,13 @@ class Recovery:
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
         self.finder = finder = Finder(state, peers, executor, reader, shared, pace, shards, ring_of)
         self._references = references = ReferenceChecker(state, shared, batcher, gateway)
+        self._salvage = salvage = None
+        if shards is not None and reader is not None and ask is not None:
+            self._salvage = salvage = Salvage(state, shared, shards, index, reader, finder, references, executor, ask)
         self.missing = missing = Missing(
-            shared, writer, references, finder, index, state, placer, peers, executor, batcher, spawn, pace, causes.wake
-        )
+            shared, writer, references, finder, salvage, index, state, placer, peers, executor, batcher, spawn, pace,
+            causes.wake,
+        )  # fmt: skip
         self._lister = lister = Lister(
             state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask
         )
@@ -151,7 +156,7 @@ class Recovery:
             self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
             self.resyncer = Resyncer(
                 missing, shared, writer, references, finder, state, placer, shards, executor, batcher, spawn, pace,
-                Patcher(finder, shared, references, executor, self.batches), inspect_all,
+                Patcher(finder, shared, references, executor, self.batches), salvage, inspect_all,
             )  # fmt: skip
             self.sweeper = Sweeper(
                 self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn
@@ -347,6 +352,9 @@ class Recovery:
         query = peer_queries.unpack(question)
         if isinstance(query, AllowanceQuery):
             return self._allowance.answer()
+        if isinstance(query, BadBlocksQuery | BlocksQuery):
+            assert self._salvage is not None, "asked of a sheep with a store"
+            return await self._salvage.answer(query)
         assert self._record is not None and self.batches is not None, "asked of a sheep with a store"
         return self._record.answer(query) if isinstance(query, RecordQuery) else await self.batches.answer(query)
 

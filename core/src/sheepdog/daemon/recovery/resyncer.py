@@ -26,12 +26,14 @@ from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of
 from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.recovery.asking import Answer, require_checked
+from sheepdog.daemon.recovery.bad_blocks import WITH_BAD_BLOCKS
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.patching import Patcher, shard_from
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.salvage import Repair, Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.versions import LIVE
@@ -39,7 +41,7 @@ from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.filestore.io import nonzero_runs
@@ -76,6 +78,7 @@ class Resyncer:
         spawn: Callable[..., None],
         pace: Pace,
         patcher: Patcher,
+        salvage: Salvage | None,
         inspect_all: InspectAll | None,
     ) -> None:
         """:param inspect_all: verifies the replicas of an object against their checksums."""
@@ -92,6 +95,7 @@ class Resyncer:
         self._spawn = spawn
         self._pace = pace
         self.patcher = patcher
+        self._salvage = salvage
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
         self._inspect_all = inspect_all
@@ -131,6 +135,19 @@ class Resyncer:
             self._shared.divergent.resynced(oid)
             self._shared.resynced(oid)
         return result
+
+    async def repair_by_block(self, oid: int, placement: Placement) -> Repair | None:
+        """Gives all replica nodes what ``Salvage.plan`` puts together, and returns that plan if there is one.
+
+        :raises SheepdogError: a node does not answer, or cannot store its shard.
+        """
+        repair = await self._salvage.plan(oid, placement) if self._salvage is not None else None
+        for at, shard in repair.replacements.items() if repair is not None else ():
+            node, body = placement.replica_nodes[at], await self._executor.run(shard.pack)
+            if result := await self._push_patch(node, ShardKey(oid, shard.index), WITH_BAD_BLOCKS, body, placement):
+                raise RequestError(f"oid={oid:016x} cannot be repaired on node {node.text}", result=result)
+            logger.info("oid=%016x was repaired by block on node=%s; blocks lost: %d", oid, node.text, len(shard.bad))
+        return repair
 
     # ---- replicas
 
@@ -173,9 +190,14 @@ class Resyncer:
                 self._shards.corrupt(error)
                 better = placement.others
             if better:
-                result = await self._replace_own(key, placement, better)
-                if result:
-                    return result
+                replaced = await self._replace_own(key, placement, better)
+                if replaced is None:
+                    if await self.repair_by_block(oid, placement):
+                        return 0
+                    logger.error("oid=%016x: no intact replica is left", oid)
+                    return Result.EIO
+                if replaced:
+                    return replaced
                 others = await self._executor.run(compare)
             if not others:
                 return 0
@@ -204,15 +226,14 @@ class Resyncer:
             return ()
         return right
 
-    async def _replace_own(self, key: ShardKey, placement: Placement, sources: Sequence[NodeId]) -> int:
-        """Replaces the local replica with that of the first source that has an intact one."""
+    async def _replace_own(self, key: ShardKey, placement: Placement, sources: Sequence[NodeId]) -> int | None:
+        """Replaces the local replica with that of the first source that has an intact one; ``None`` if none has."""
         for node in sources:
             answer = await self.read_copy(node, key, placement)
             if answer.content is not None:
                 logger.info("oid=%016x: replacing the local replica with that of node=%s", key.oid, node.text)
                 return await self.store_own(key, answer.content, placement, reserved=answer.reserved)
-        logger.error("oid=%016x: no intact replica is left", key.oid)
-        return Result.EIO
+        return None
 
     async def read_copy(self, node: NodeId, key: ShardKey, placement: Placement) -> Answer:
         """The replica of ``node``. Only the blocks in which it differs from ours cross the network."""
@@ -341,7 +362,10 @@ class Resyncer:
     async def _restore_shards(self, oid: int, placement: Placement, there: dict[int, Answer], *, marked: bool) -> int:
         patches = await self.patcher.plan(oid, placement, there)
         if patches is not None:
-            pushes = {at: partial(self.push_patch, oid, at, *patch, placement) for at, patch in patches.items()}
+            pushes = {
+                at: partial(self._push_patch, placement.replica_nodes[at], ShardKey(oid, at), *patch, placement)
+                for at, patch in patches.items()
+            }
             result = _first_error(await each(pushes))
             if result not in (Result.NO_OBJ, Result.EIO):  # otherwise a base has gone or changed, or is corrupt
                 return result
@@ -362,6 +386,8 @@ class Resyncer:
                     oid, placement, need, found, self._finder, self._shared, self._references
                 )
             if len(found.parts) < need:
+                if found.corrupt and await self.repair_by_block(oid, placement):
+                    return 0
                 stored = await self._ask_replica_nodes(oid, placement, length=0) if found.corrupt else {}
                 if sum(one.content is not None for one in stored.values()) == len(placement.replica_nodes) >= need:
                     return 0  # none is missing, and the corrupt blocks must not keep writes from replacing them
@@ -409,9 +435,8 @@ class Resyncer:
                 answer.content = None
         return answers
 
-    async def push_patch(self, oid: int, index: int, base: int, patch: bytes, placement: Placement) -> int:
-        """Has the node of that shard create it from that base and the patch."""
-        key, node = ShardKey(oid, index), placement.replica_nodes[index]
+    async def _push_patch(self, node: NodeId, key: ShardKey, base: int, patch: bytes, placement: Placement) -> int:
+        """Has the node create the shard from that base and the patch."""
         if node != self._state.me.id:
             return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, patch, placement, base=base)
         if placement.ring is not self._state.ring:

@@ -17,6 +17,7 @@ from sheepdog.daemon.recovery.unchanged import changed_in_absence
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreDeviceError, TransportError
 from sheepdog.model.node import Node
+from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 

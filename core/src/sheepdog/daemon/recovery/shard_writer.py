@@ -13,12 +13,14 @@ import anyio
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.daemon.recovery import bad_blocks
 from sheepdog.daemon.recovery.patch_bases import patched
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
-from sheepdog.errors import RequestError, StoreDeviceError
+from sheepdog.errors import RequestError, ShardCorrupt, StoreDeviceError
+from sheepdog.wire.results import Result
 
 
 class PieceWriter:
@@ -145,8 +147,32 @@ class ShardWriter:
 
     def patch(self, key: ShardKey, base: int, patch: Buffer, done: Done, *, size: int) -> None:
         """Creates the live shard of ``size`` bytes from that base and the patch (``patch_bases``)."""
+        if base == bad_blocks.WITH_BAD_BLOCKS:
+            self.salvaged(key, patch, done, replace=True)
+            return
         content = partial(patched, self.shards.store, key, base, patch, size=size, ctime=self._state.ctime)
         self.shards.create_from(key, content, self._state.sparse(key.oid), done)
+
+    def salvaged(self, key: ShardKey, body: Buffer, done: Done, *, replace: bool) -> None:
+        """As ``store``, from what ``bad_blocks.pack`` has made. The scrub gets to know if blocks stay bad."""
+        shards = self.shards
+        store, durable = shards.store, shards.durable
+
+        def work() -> bad_blocks.BadBlocks:
+            if durable:
+                shards.before_flush()
+            return bad_blocks.create(store, key, body, durable=durable) if replace or not store.exists(key) else {}
+
+        def created(result: int, bad: bad_blocks.BadBlocks) -> None:
+            if not result and bad:
+                shards.corrupt(ShardCorrupt(*key, f"no node has the block at {min(bad) << 12} intact"))
+            done(result, None)
+
+        if shards.is_gated(key):
+            done(Result.NETWORK_ERROR, None)
+        else:
+            shards.created(key)
+            shards.run(key, work, created)
 
     async def revive(self, key: ShardKey, epoch: int) -> int:
         """Makes a stale version live, and moves it to where a new shard would be stored.

@@ -9,7 +9,7 @@ from struct import Struct
 from typing import TypeVar
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
-from sheepdog.daemon.recovery import differences
+from sheepdog.daemon.recovery import bad_blocks, differences
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -49,6 +49,11 @@ class StaleIndex:
         """The epoch of the newest version, 0 for none."""
         with self._lock:
             return max(self._all().get(key, ()), default=0)
+
+    def epochs(self, key: ShardKey) -> list[int]:
+        """The epochs of all versions, the newest first."""
+        with self._lock:
+            return sorted(self._all().get(key, ()), reverse=True)
 
     def oids(self) -> set[int]:
         """All objects that have a stale version."""
@@ -174,6 +179,11 @@ class VersionReader:
         """As ``read``, but gives the fingerprints of all blocks."""
         return self._of_version(key, epoch, partial(printer.of_shard, self._store(), key))
 
+    def read_bad_blocks(self, key: ShardKey, epoch: int) -> tuple[tuple[int, bad_blocks.BadBlocks] | None, int]:
+        """As ``read``, but gives the size and the bad blocks."""
+        store = self._store()
+        return self._of_version(key, epoch, lambda one: (size_of(store, key, one), bad_blocks.find(store, key, one)))
+
     def reserved(self, key: ShardKey, version: int) -> bool:
         """Whether the version's space is preallocated in a thin store."""
         return self._store().reserved(key, epoch=None if version == LIVE else version)
@@ -195,7 +205,7 @@ class VersionReader:
         return Held(size, size, pieces)
 
     def _of_version(self, key: ShardKey, epoch: int, read: Callable[[int | None], T]) -> tuple[T | None, int]:
-        """Calls ``look(None)`` for the live shard, or else ``look(newest)`` for a recent enough stale version."""
+        """Calls ``read(None)`` for the live shard, or else ``read(newest)`` for a recent enough stale version."""
         store = self._store()
         for _ in range(3):  # the next round finds a shard that was marked stale between two lookups
             try:

@@ -6,7 +6,8 @@ use of the object's write queue.
 
 Checksums decide which replica is right, or else the majority does. For erasure-coded shards, checksums and their
 consistency decide (``verdicts``). A shard that is known to be wrong is never copied, and if no right one can be
-determined, nothing is changed.
+determined, nothing is changed. If too few shards are intact as a whole, a thin cluster repairs them by block
+(``recovery.salvage``).
 """
 
 from __future__ import annotations
@@ -149,6 +150,8 @@ class Repairs:
             if best is None:
                 if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                     return Outcome()
+                if outcome := await self._repair_by_block(oid, placement, inspections):
+                    return outcome
                 if oid in self._primary.divergent.oids:
                     raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
                 damaged = [inspection for inspection in inspections.values() if inspection.verdict is Verdict.CORRUPT]
@@ -163,6 +166,19 @@ class Repairs:
             await self._accept_all(oid, placement, inspections, best)
             self._primary.divergent.resynced(oid)
         return Outcome(len(damaged_at), len(damaged_at), False)
+
+    async def _repair_by_block(
+        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection]
+    ) -> Outcome | None:
+        """``None`` unless corrupt shards are why the others do not suffice, and their blocks can be used."""
+        resyncer, verdicts = self._recovery.resyncer, [one.verdict for one in inspections.values()]
+        assert resyncer is not None, "a primary stores objects"
+        if Verdict.CORRUPT not in verdicts or verdicts.count(Verdict.RIGHT) >= placement.scheme.shards_to_read:
+            return None
+        if (repair := await resyncer.repair_by_block(oid, placement)) is None:
+            return None
+        self._primary.divergent.resynced(oid)
+        return Outcome(repair.damaged, repair.damaged - repair.incomplete, bool(repair.incomplete))
 
     async def _accept_all(
         self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection], digest: bytes
@@ -261,6 +277,8 @@ class Repairs:
                 lambda: judge_shards(placement.scheme, parts, right, len(placement.replica_nodes))
             )
             if wrong is None:
+                if outcome := await self._repair_by_block(oid, placement, inspections):
+                    return outcome
                 if oid in self._primary.divergent.oids:
                     raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
                 if len(parts) < placement.scheme.shards_to_read and await resyncer.is_leftover(oid):

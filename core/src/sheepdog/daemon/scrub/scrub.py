@@ -19,6 +19,7 @@ import logging
 import random
 from array import array
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -60,6 +61,7 @@ BUSY_MAX = 20  # the most pauses for one part, which leaves 5 MB/s in the worst 
 RETRY_S = 1.0  # until a deferred repair is retried; doubled each time
 RETRY_MAX_S = 60.0
 SAVE_S = 60.0
+REWRITTEN_S = 30.0  # between two checks whether guests have written to unrepairable shards
 LIST_MAX = 1000  # the most unrepairable shards that are listed
 
 COMMAND = Struct("<II")  # of a SCRUB request: what to do, MB/s (0: as configured)
@@ -231,6 +233,7 @@ class Scrubber:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._damage.run, lambda: bool(self._queue or self._notes.state.unrepairable))
             tasks.start_soon(self._repair_all)
+            tasks.start_soon(self._unlist_rewritten)
             if self._config.interval_s:
                 tasks.start_soon(self._catch_up)
             while True:
@@ -478,6 +481,23 @@ class Scrubber:
             if waiting:
                 await anyio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
+
+    async def _unlist_rewritten(self) -> None:
+        """Takes the shards off the list of unrepairable ones whose bad blocks have been overwritten."""
+        assert self._shards is not None
+        summaries: dict[ShardKey, int] = {}
+        while True:
+            await anyio.sleep(REWRITTEN_S)
+            listed = [ShardKey(oid, index) for oid, index, _ in self._notes.state.unrepairable]
+            before, summaries = summaries, {}
+            for key in listed if self._state.thin else ():
+                with suppress(SheepdogError):  # the next pass meets the same error
+                    store = self._shards.store
+                    summaries[key] = await self._executor.run(partial(store.summary, key))
+                    if summaries[key] != before.get(key) and (entry := self._listed(key)) is not None:
+                        await self._executor.run(partial(store.digest, key))  # raises ShardCorrupt
+                        self._queue[key] = entry[2]
+                        self._queued.set()
 
     async def _save_queue(self) -> None:
         """Saves the queue, because after a restart only the next pass would find these shards again."""

@@ -479,7 +479,10 @@ class Shards:
         def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
             with self._batcher:
                 self._leave_lane(key)
-                done(0 if error is None else self._failed(error), value)
+                result = 0 if error is None else self._failed(error)
+                if isinstance(error, ShardCorrupt) and key.index == REPLICA and self.in_repair(key):
+                    result = Result.NETWORK_ERROR  # a write to a part of a bad block can succeed after the repair
+                done(result, value)
 
         self._executor.submit(work, finished)
 

@@ -285,6 +285,9 @@ class WrappedIncoming(Incoming):
     def write_summed(self, data: Buffer, sums: array[int]) -> None:
         self.inner.write_summed(data, sums)
 
+    def write_with_checksums(self, data: Buffer, sums: array[int]) -> bool:
+        return self.inner.write_with_checksums(data, sums)
+
     def take(self, source: ShardKey) -> bool:
         return self.inner.take(source)
 

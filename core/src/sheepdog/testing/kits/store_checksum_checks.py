@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from array import array
 from collections.abc import Callable
 from contextlib import closing
 from typing import TypeAlias
@@ -14,7 +15,7 @@ from sheepdog.contracts.store_interfaces import ChecksummedStore, NewShard
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.testing.kits.store_sharing_checks import NEXT
 from sheepdog.testing.kits.store_tools import KEY, OTHER, KiB, StoreFactory, content, get, get_stale
-from sheepdog.toolkit.block_sums import summary_of, sums_of
+from sheepdog.toolkit.block_sums import sum_of, summary_of, sums_of
 
 BLOCK = 4 * KiB
 SIZE = 8 * BLOCK
@@ -62,11 +63,12 @@ class ChecksumChecks:
     def test_bad_blocks(self, checked: ChecksummedStore, corrupt: Corrupt) -> None:
         """Only they fail to read, also in a stale version, and writing a whole one repairs it."""
         buffer = memoryview(bytearray(SIZE))
-        assert checked.bad_blocks(KEY) == []
+        assert not checked.bad_blocks(KEY)
         for block in (5, 1):
             corrupt(checked, KEY, block * BLOCK + 9)
 
-        assert checked.bad_blocks(KEY) == [1, 5] and checked.try_read_into(KEY, buffer, offset_bytes=0) is None
+        assert checked.bad_blocks(KEY) == {block: sum_of(DATA[block * BLOCK :][:BLOCK]) for block in (1, 5)}
+        assert checked.try_read_into(KEY, buffer, offset_bytes=0) is None
         with pytest.raises(ShardCorrupt):
             get(checked, KEY, 1, BLOCK)
         assert get(checked, KEY, 3 * BLOCK, 2 * BLOCK) == DATA[2 * BLOCK : 5 * BLOCK]
@@ -75,11 +77,34 @@ class ChecksumChecks:
 
         checked.write(KEY, DATA[BLOCK : 2 * BLOCK], offset_bytes=BLOCK, durable=True)
         checked.retire(KEY, 3)
-        assert checked.bad_blocks(KEY, epoch=3) == [5]
+        assert [*checked.bad_blocks(KEY, epoch=3)] == [5]
         with pytest.raises(ShardCorrupt):
             get_stale(checked, KEY, 3)
         with pytest.raises(ObjectNotFound):
             checked.bad_blocks(KEY)
+
+    def test_part_of_a_bad_block(self, checked: ChecksummedStore, corrupt: Corrupt) -> None:
+        """After such a write, the block's former content must not pass for the right one."""
+        corrupt(checked, KEY, BLOCK + 9)
+        before = checked.bad_blocks(KEY)
+
+        try:
+            checked.write(KEY, b"new", offset_bytes=BLOCK + 100, durable=True)
+        except ShardCorrupt:
+            assert checked.bad_blocks(KEY) == before
+        else:
+            assert checked.bad_blocks(KEY)[1] != before[1]
+
+    def test_new_shard_with_a_bad_block(self, checked: ChecksummedStore) -> None:
+        """It keeps the checksum that it is given, even if its content is zeros."""
+        data = bytes(BLOCK) + DATA[BLOCK:]
+        sums = array("I", [sum_of(DATA[at : at + BLOCK]) for at in range(0, SIZE, BLOCK)])
+        incoming = checked.receive(NEXT, SIZE, sparse=True)
+
+        assert incoming.write_with_checksums(data, sums)
+        incoming.finish(durable=True)
+
+        assert checked.bad_blocks(NEXT) == {0: sums[0]} and get(checked, NEXT, SIZE - BLOCK, BLOCK) == DATA[BLOCK:]
 
     def test_checksums_last(
         self, checked: ChecksummedStore, corrupt: Corrupt, store_factory: StoreFactory, options: StoreOptions
@@ -91,7 +116,7 @@ class ChecksumChecks:
 
         with closing(store_factory(options)) as again:
             assert isinstance(again, ChecksummedStore)
-            assert again.bad_blocks(KEY) == [3] or get(again, KEY) == b"new" + DATA[3:]
+            assert [*again.bad_blocks(KEY)] == [3] or get(again, KEY) == b"new" + DATA[3:]
             assert again.summary(KEY) == _summary(b"new" + DATA[3:])
 
     @pytest.mark.parametrize("everything", [False, True], ids=["doubt", "forget_checksums"])

@@ -1,0 +1,133 @@
+"""Lists the bad blocks of a local shard, and creates shards that have bad blocks. All functions use the disk.
+
+If no node has a block intact, a rebuilt shard gets a *placeholder* there, which fails its checksum like the block that
+it stands for. So reads of it fail, the rest of the shard works, and a write of the whole block replaces it.
+
+The right content may turn up later, on a node that returns, and is then recognized by its checksum. A replica's
+placeholder has that checksum as its own. That of a rebuilt erasure-coded block is unknown, so its placeholder lists the
+checksums of the same block in the other shards, which determine it.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from struct import Struct
+from struct import error as StructError
+from typing import TypeAlias
+
+import cbor2
+
+from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store_interfaces import ChecksummedStore
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of
+from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.errors import InvalidParameters, ObjectNotFound
+
+WITH_BAD_BLOCKS = 0xFFFFFFFD  # in place of the base of a patch (``patch_bases``)
+
+Checksums: TypeAlias = frozenset[tuple[int, int]]
+"""Pairs of a shard index and the checksum that one block has in that shard."""
+BadBlocks: TypeAlias = Mapping[int, Checksums]
+"""By the number of the block."""
+
+_MAGIC = b"sheepdog: this block is lost\n"
+_COUNT, _PAIR = Struct("<H"), Struct("<bI")
+
+
+def _engine(store: LocalStore) -> ChecksummedStore:
+    if not isinstance(store.engine, ChecksummedStore):
+        raise InvalidParameters("this store cannot tell which blocks are bad")
+    return store.engine
+
+
+def read_block(store: LocalStore, key: ShardKey, epoch: int | None, block: int) -> bytes:
+    """The block as it is stored, even if it is bad."""
+    buffer = memoryview(bytearray(BLOCK_BYTES))
+    return bytes(buffer[: _engine(store).read_unverified(key, epoch, buffer, offset_bytes=block << 12)])
+
+
+def read_blocks(store: LocalStore, key: ShardKey, epoch: int | None, blocks: Sequence[int]) -> list[bytes]:
+    """As ``read_block``; the list is empty if there is no such version."""
+    try:
+        return [read_block(store, key, epoch, block) for block in blocks]
+    except ObjectNotFound:
+        return []
+
+
+def find(store: LocalStore, key: ShardKey, epoch: int | None) -> BadBlocks:
+    """The bad blocks of the live shard, or of a stale version."""
+    bad = _engine(store).bad_blocks(key, epoch=epoch)
+    return {block: _checksums(key.index, read_block(store, key, epoch, block), stored) for block, stored in bad.items()}
+
+
+def _checksums(index: int, data: bytes, stored: int) -> Checksums:
+    """What a bad block with that content and that stored checksum says about the right content."""
+    if data.startswith(_MAGIC):
+        with suppress(StructError):
+            at, (count,) = len(_MAGIC) + _COUNT.size, _COUNT.unpack_from(data, len(_MAGIC))
+            listed = frozenset(_PAIR.iter_unpack(data[at : at + count * _PAIR.size]))
+            if _placeholder(index, listed, len(data)) == (data, stored):  # any write changes the checksum
+                return listed
+    return frozenset([(index, stored)])
+
+
+def _placeholder(index: int, checksums: Checksums, length: int) -> tuple[bytes, int]:
+    """Its content, and the checksum that it gets."""
+    listed = b"".join(_PAIR.pack(*pair) for pair in sorted(checksums))
+    data = (_MAGIC + _COUNT.pack(len(checksums)) + listed).ljust(length, b"\0")[:length]
+    return data, min((one for its, one in checksums if its == index), default=sum_of(data) ^ 0x55555555)
+
+
+def pack(content: Buffer, bad: BadBlocks, *, verified: bool, reserved: bool) -> bytes:
+    """The body of a request that creates a shard with these bad blocks.
+
+    :param verified: checksums have verified the other blocks.
+    """
+    return cbor2.dumps([bytes(content), pack_list(bad), verified, reserved])
+
+
+def pack_list(bad: BadBlocks) -> list[object]:
+    """For CBOR."""
+    return [[block, sorted(checksums)] for block, checksums in bad.items()]
+
+
+def unpack_list(packed: object, size: int) -> BadBlocks:
+    """:raises InvalidParameters: it is not what ``pack_list`` makes for a shard of that size."""
+    try:
+        assert isinstance(packed, list)
+        bad = {block: frozenset(_PAIR.unpack(_PAIR.pack(*pair)) for pair in pairs) for block, pairs in packed}
+        if all(block in range(block_count(size)) for block in bad):
+            return bad
+    except (AssertionError, StructError, TypeError, ValueError):
+        pass
+    raise InvalidParameters("a list of bad blocks is malformed")
+
+
+def create(store: LocalStore, key: ShardKey, body: Buffer, *, durable: bool) -> BadBlocks:
+    """Creates or replaces the live shard from what ``pack`` has made, and returns its bad blocks.
+
+    :raises InvalidParameters: the body is malformed, or the store cannot keep a block bad.
+    """
+    try:
+        packed, listed, verified, reserved = cbor2.loads(body)
+        content = memoryview(bytearray(memoryview(packed)))
+    except (cbor2.CBORDecodeError, TypeError, ValueError):
+        raise InvalidParameters(f"the new shard of oid={key.oid:016x} is malformed") from None
+    bad, sums = unpack_list(listed, len(content)), array("I")
+    for number in range(block_count(len(content))):
+        block = content[number << 12 :][:BLOCK_BYTES]
+        if number in bad:
+            block[:], checksum = _placeholder(key.index, bad[number], len(block))
+        else:
+            checksum = sum_of(block) if verified else 0
+        sums.append(checksum)
+    incoming = store.receive(key, len(content), sparse=not reserved)
+    try:
+        if not incoming.write_with_checksums(content, sums):
+            raise InvalidParameters("this store cannot keep a block bad")
+        incoming.finish(durable=durable)
+    finally:
+        incoming.discard()
+    return bad

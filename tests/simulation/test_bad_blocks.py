@@ -1,0 +1,218 @@
+"""A bad block costs that block or its stripe, and only while no host has it. The nodes have real stores."""
+
+import random
+from pathlib import Path
+
+import pytest
+import trio
+
+from sheepdog.daemon.scrub.scrub import REWRITTEN_S
+from sheepdog.errors import SheepdogError
+from sheepdog.model.ids import data_oid
+from sheepdog.wire.results import Result
+from sheepdog_store_packs.testing import packed_shards
+
+from .guests import BLOCK, Guest, MiB
+from .managing import api
+from .operations import run
+from .test_local_store import machines  # noqa: F401  a fixture
+
+BLOCKS, BAD = 16, 3  # that the guest has written; the block of a shard that goes bad
+LAYOUTS = pytest.mark.parametrize(("hosts", "redundancy"), [(2, "2"), (3, "2"), (3, "2:1")])
+
+
+class Disk:
+    """A volume of one object, and what it should contain."""
+
+    def __init__(self, simulation, stores):
+        self.simulation, self.stores = simulation, stores
+        self.blocks = [random.Random(number).randbytes(BLOCK) for number in range(BLOCKS)]
+
+    async def make(self, hosts, redundancy):
+        await self.simulation.start(hosts)
+        await self.simulation.format(copies=2, shift=20)
+        self.oid = data_oid((await api(self.simulation, 0).create_volume("disk", MiB, redundancy=redundancy)).vid, 0)
+        self.width = int(redundancy[0]) if ":" in redundancy else 1  # blocks of the volume in each row
+        await self.write(0, b"".join(self.blocks))
+        await trio.sleep(5)
+        ids = self.simulation.nodes[0].sheep.placer.placement(self.oid).replica_nodes
+        self.hosts = [next(node.number for node in self.simulation.nodes if node.node.id == one) for one in ids]
+        return self
+
+    async def write(self, offset, data):
+        guest = await Guest.open(self.simulation.running()[0])
+        try:
+            await guest.write(offset, data)
+        finally:
+            await guest.volume.aclose()
+        whole = bytearray(b"".join(self.blocks))
+        whole[offset : offset + len(data)] = data
+        self.blocks = [bytes(whole[at : at + BLOCK]) for at in range(0, len(whole), BLOCK)]
+
+    async def lost(self):
+        """The rows with a block that gives EIO. All other blocks are right, on every host."""
+        rows = set()
+        for node in self.simulation.running():
+            guest = await Guest.open(node)
+            for number, block in enumerate(self.blocks):
+                try:
+                    assert await guest.read(number * BLOCK) == block, number
+                except SheepdogError as error:
+                    if error.result != Result.EIO:
+                        raise
+                    rows.add(number // self.width)
+            await guest.volume.aclose()
+        return rows
+
+    def spoil(self, host, block=BAD):
+        (disk,) = self.stores[host].engine._disks.open
+        disk.seal()  # the pack has the blocks from now on
+        shard = next(one for one in packed_shards(Path(disk.disk.path)) if one.live and one.name.oid == self.oid)
+        shard.overwrite(b"rotten", block * BLOCK)
+
+    def bad_blocks(self):
+        """Of each live shard."""
+        stores = [self.stores[node.number].engine for node in self.simulation.running()]
+        return [[*store.bad_blocks(key)] for store in stores for key in list(store.keys()) if key.oid == self.oid]
+
+    async def health(self):
+        await trio.sleep(10)
+        return (await api(self.simulation, self.simulation.running()[0].number).health()).state
+
+    async def scrub(self):
+        for node in self.simulation.running():
+            node.sheep.scrubber.start()
+        await trio.sleep(10)
+
+
+@pytest.fixture
+def on_disk(machines):  # noqa: F811
+    def start(scenario, hosts, redundancy):
+        async def made(simulation):
+            await scenario(simulation, await Disk(simulation, machines.stores).make(hosts, redundancy))
+
+        run(made, setup="init")
+
+    return start
+
+
+@LAYOUTS
+@pytest.mark.parametrize("absent", [0, 1])
+def test_a_bad_block_and_a_reboot(on_disk, hosts, redundancy, absent):
+    """The guest writes other blocks while the host with the good one is away. That host's return repairs it."""
+
+    async def scenario(simulation, disk):
+        disk.spoil(disk.hosts[1 - absent])
+        await simulation.kill(disk.hosts[absent])
+        await disk.write(0, b"n" * BLOCK)
+        await disk.write(BLOCK + 512, b"p" * 512)
+        assert await disk.lost() == {BAD}
+        await trio.sleep(30)
+
+        await simulation.restart(disk.hosts[absent])
+        await simulation.settled()
+
+        assert await disk.health() == "healthy"
+        assert not await disk.lost() and not any(disk.bad_blocks())
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(3, "3"), (3, "2:1")])
+def test_another_bad_block_on_each_host(on_disk, hosts, redundancy):
+    async def scenario(_, disk):
+        for number, host in enumerate(disk.hosts):
+            disk.spoil(host, number)
+
+        await disk.scrub()
+
+        assert disk.bad_blocks() == [[]] * 3 and not await disk.lost()
+        assert await disk.health() == "healthy"
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(2, "1"), (3, "2"), (4, "2:1")])
+def test_a_block_that_no_host_has(on_disk, hosts, redundancy):
+    """The rest is rebuilt and stays writable, also after a snapshot. A write of the whole row ends the damage."""
+
+    async def scenario(simulation, disk):
+        for host in disk.hosts:
+            disk.spoil(host)
+        await simulation.kill(disk.hosts[0])
+        await trio.sleep(30)
+        if redundancy == "1":
+            await simulation.restart(disk.hosts[0])
+        await simulation.settled()
+        await disk.scrub()
+        assert disk.bad_blocks() == [[BAD]] * len(disk.hosts) and await disk.health() != "healthy"
+
+        await disk.write(0, b"n" * BLOCK)
+        with pytest.raises(SheepdogError, match="I/O error"):
+            await disk.write(BAD * disk.width * BLOCK, b"p" * 512)
+        assert await disk.lost() == {BAD}
+
+        await disk.write(BAD * disk.width * BLOCK, b"w" * disk.width * BLOCK)
+        await trio.sleep(REWRITTEN_S)
+        assert not await disk.lost() and not any(disk.bad_blocks())
+        assert not any(node.sheep.scrubber.status()["unrepairable"] for node in simulation.running())
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(2, "2"), (3, "2:1")])
+def test_a_write_after_a_snapshot(on_disk, hosts, redundancy):
+    """The copy of an object with a lost block has that lost block, and nothing else is lost."""
+
+    async def scenario(simulation, disk):
+        for host in disk.hosts:
+            disk.spoil(host)
+        await disk.scrub()
+        await api(simulation, 0).take_snapshot("disk", "first")
+
+        await disk.write(0, b"n" * BLOCK)
+
+        assert await disk.lost() == {BAD}
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@LAYOUTS
+def test_an_outdated_block_is_no_repair(on_disk, hosts, redundancy):
+    """The block has changed while the host was away, and then went bad on all others."""
+
+    async def scenario(simulation, disk):
+        await simulation.kill(disk.hosts[0])
+        await disk.write(BAD * disk.width * BLOCK, b"n" * disk.width * BLOCK)
+        await simulation.settled()
+        for node in simulation.running():
+            disk.spoil(node.number)
+
+        await simulation.restart(disk.hosts[0])
+        await simulation.settled()
+        await disk.scrub()
+
+        assert await disk.lost() == {BAD} and disk.bad_blocks() == [[BAD]] * len(disk.hosts)
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize("bad", [0, 1])
+def test_a_write_to_a_part_of_a_bad_block(on_disk, bad):
+    """It succeeds after the repair. While the host with the good block is away, it fails and costs nothing."""
+
+    async def scenario(simulation, disk):
+        disk.spoil(disk.hosts[bad])
+        await disk.write(BAD * BLOCK, b"1" * 512)
+        assert disk.bad_blocks() == [[], []]
+
+        disk.spoil(disk.hosts[bad])
+        await simulation.kill(disk.hosts[1 - bad])
+        with pytest.raises(SheepdogError, match="I/O error"):
+            await disk.write(BAD * BLOCK + 512, b"2" * 512)
+        await simulation.restart(disk.hosts[1 - bad])
+        await simulation.settled()
+
+        assert await disk.health() == "healthy" and not await disk.lost()
+
+    on_disk(scenario, 2, "2")
