@@ -204,6 +204,9 @@ class StripMemory:
     def keep(self, oid: int, number: int) -> None:
         """Records the decision that the change stays, and drops the object's undo record."""
         self.drop(oid)
+        self._remember(oid, number)
+
+    def _remember(self, oid: int, number: int) -> None:
         self.kept.pop(oid, None)
         if len(self.kept) >= KEPT_MAX:
             del self.kept[next(iter(self.kept))]
@@ -237,8 +240,10 @@ class StripMemory:
             pairs = list(_PAIR.iter_unpack(entry.data[_COUNTS.size : _COUNTS.size + (marks + kept) * _PAIR.size]))
             for primary, low_water in pairs[:marks]:
                 self.mark(primary, low_water)
+            # Only a snapshot has both kinds. Its decisions may be older than the records that the previous file has,
+            # and a crash may have cut off the entries that repeat those.
             for oid, number in pairs[marks:]:
-                self.keep(oid, number)
+                (self._remember if marks else self.keep)(oid, number)
 
     def snapshot(self) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
         """Yields entries that restore this state. Drops the records of complete changes first."""
