@@ -215,6 +215,8 @@ class Faults:
         self._damage(host, flip)
 
     def missing_files(self, host):
+        self.world.lacks_files = True
+
         def remove():
             for path, _ in self._victims(host, bit=False):
                 self.world.note(f"{host.name}:{path} is missing")

@@ -13,12 +13,9 @@ What no release can promise:
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
 * At most one host has damaged Raft files, and never the only voter.
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
-
-A limit of today's product has a switch here, to be turned on with the change that lifts it:
-
-* ``REPAIR_BY_BLOCK``. Repair works on whole objects, so a bad bit and an absent host can cost a block that still has an
-  intact copy. Damage therefore counts against the tolerance as the loss of its whole host does, and no fault is drawn
-  that would exceed the tolerance together with it. With the switch, other hosts may be absent beyond that.
+* Damage strikes only while the exposed hosts are within the tolerance, because it could otherwise hit the only replica
+  of a write. After bad bits, other hosts may be absent beyond the tolerance. After missing files they may not, since a
+  node can still write to an open file that is gone.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
 drawn without limit); io_uring and splicing; disks that return errors; write-back and encrypted volumes.
@@ -27,8 +24,6 @@ drawn without limit); io_uring and splicing; disks that return errors; write-bac
 from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 
 from .plan import WITNESS
-
-REPAIR_BY_BLOCK = True
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 
@@ -50,7 +45,7 @@ def may_expose(world, hosts, *, damage, others=frozenset()):
     exposed = len(world.exposed | hosts)
     if len(world.damaged | (hosts if damage else set())) > world.plan.tolerance:
         return False
-    if damage or (world.damaged and not REPAIR_BY_BLOCK):
+    if damage or world.lacks_files:
         return len(world.exposed | hosts | world.bystanders | others) <= world.plan.tolerance
     return exposed <= world.plan.tolerance or world.reckless
 
@@ -65,6 +60,8 @@ def excuses_no_space(world, began_s):
 
 def may_damage(world, host, path, *, bit):
     """Whether this file of a node may get a bad bit, or else disappear. If so, that counts as done."""
+    if len(world.exposed | world.bystanders) > world.plan.tolerance:
+        return False
     if "/raft/" in path:
         return world.voters > 1 and _choose(world, "raft", host)
     if path.endswith(".pack"):

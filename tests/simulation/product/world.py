@@ -16,6 +16,7 @@ class World:
         self.hosts, self.volumes, self.snapshots = [], [], []
         self.voters = 1
         self.exposed, self.bystanders, self.damaged = set(), set(), set()  # names of hosts, see ``limits``
+        self.lacks_files = False
         self.leaving = set()  # the hosts that the operator is removing
         self.command_began = Waiters()
         self.status_changed = Waiters()  # of any node
