@@ -120,6 +120,8 @@ def test_a_bad_block_and_a_reboot(on_disk, hosts, redundancy, absent):
 
 @pytest.mark.parametrize(("hosts", "redundancy"), [(3, "3"), (3, "2:1")])
 def test_another_bad_block_on_each_host(on_disk, hosts, redundancy):
+    """No shard is intact as a whole, and no block is lost."""
+
     async def scenario(_, disk):
         for number, host in enumerate(disk.hosts):
             disk.spoil(host, number)

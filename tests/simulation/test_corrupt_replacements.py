@@ -92,6 +92,8 @@ def test_corrupt_beyond_repair(stores, purge, redundancy):
 
 
 def test_the_stale_shard_repairs_its_replacement(stores, purge):
+    """The version that was handed over still has the block that has gone bad."""
+
     async def scenario(simulation):
         key = await handed_over(simulation, stores, purge, "1")
 

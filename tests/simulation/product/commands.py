@@ -8,11 +8,12 @@ from contextlib import closing, suppress
 
 import cbor2
 
-from sheepdog.client import admin
+from sheepdog.client import admin, orders
 from sheepdog.client.management import Client
 from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
 from sheepdog.wire import extensions
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -190,6 +191,8 @@ class Operator:
         policy, flags = CopyPolicy.parse(world.plan.redundancies[0]), admin.FLAG_AUTO_VNODES | admin.FLAG_THIN
         with self._session(host) as session:
             make(session, store="packs", copies=policy.copies, policy=policy.policy, shift=0, flags=flags)
+            if world.plan.degraded_writes:
+                orders.change_settings(session.call, [Change(DEGRADED_WRITES, b"", ON)])
         host.configure(driver.lasting(spec))
         self.voters, host.joined = (f"{host.address}:{RAFT_PORT}",), True
 

@@ -26,10 +26,19 @@ LOGGED = {
     "a bad block is repaired": r"was repaired on node",
     "a write to shards is rolled back": r"rolling back a write",
     "replicas are resynced": r"was resynced",
+    "an object is repaired by block": r"was repaired by block",
+    "an epoch has a layout": r"replicas stay on",
+    "a layout ends": r"the vacancies of epoch",
+    "standby replicas are given up": r"the standby replicas may have missed",
+    "a node steps aside": r"steps aside:",
+    "a sick node returns": r"returns to service",
     "a voter cannot write": r"this voter stops responding",
 }
 ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run to run
-BUGS = re.compile(r"copy of the log of .* differs|truncating already-applied|raft log entry \d+ is invalid")
+BUGS = re.compile(
+    r"copy of the log of .* differs|truncating already-applied|raft log entry \d+ is invalid"
+    r"|will be retried: Invalid parameters"
+)
 DAMAGE = re.compile(r"damaged|corrupt|lacks acknowledged|has lost entries|older copy|lost its stamp|is too short")
 """No node may say this unless the run has damaged a file."""
 TORN = re.compile(r"metadata ends with a damaged record|a damaged entry of recovery.removed")  # as after a power cut

@@ -32,6 +32,7 @@ class Plan:
     :param log_bytes: of a node's write log.
     :param raft_entries: a Raft server takes a snapshot after so many.
     :param period_s: of a node's upkeep, in which objects become idle and records of writes expire.
+    :param degraded_writes: the cluster has that setting.
     :param survivals: for each power cut, one of these is the probability that something unflushed survives.
     :param planted: the name of a bug in ``planted``.
     """
@@ -49,6 +50,7 @@ class Plan:
     raft_entries: int
     cache_misses: float
     period_s: float
+    degraded_writes: bool
     survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
     planted: str = ""
 
@@ -79,6 +81,7 @@ class Plan:
             raft_entries=chance.choice((40, 200, 5000)),
             cache_misses=chance.choice((0.0, 0.1, 0.9)),
             period_s=chance.choice((2.0, 2.0, 30.0)),
+            degraded_writes=chance.random() < 0.7,
         )
         return replace(plan, **fixed)
 

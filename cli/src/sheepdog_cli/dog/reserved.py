@@ -14,7 +14,7 @@ _WORDS = {
     "node": "kill list info states maintenance drain remove recovery md scrub stat log vnodes format",
     "cluster": "info format shutdown snapshot recover reweight check alter-copy health census report df balance "
     "schedule settings jobs driver certificate revoke rotate local-access versions finish-upgrade thin add-voter "
-    "replace-voter restore-quorum",
+    "replace-voter restore-quorum degraded-writes sick-hosts",
     "vm": "list",
     "token": "create list revoke",
     "trace": "enable disable status graph",

@@ -75,6 +75,8 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
     },
     "Maintain hosts and disks": {
         "node maintenance": ("10.0.0.3 on --for 2h",),
+        "cluster degraded-writes": ("on",),
+        "cluster sick-hosts": ("--aside 10.0.0.3",),
         "node drain": ("10.0.0.3", "10.0.0.2 --disk /disk2"),
         "node remove": ("10.0.0.3",),
         "node md": ("info --all", "plug /disk3"),

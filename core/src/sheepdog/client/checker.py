@@ -166,7 +166,7 @@ class Checker:
 
     def _check_object(self, oid: int) -> None:
         copies, policy = self._cluster.locator.redundancy_of(oid, self._header)
-        holders = self._cluster.locator.nodes_of(self._ring, oid, copies)
+        holders = self._cluster.locator.nodes_of(self._ring, oid, copies, policy)
         if policy:
             self._check_strips(oid, holders, self._scheme_of(copies, policy))
         else:

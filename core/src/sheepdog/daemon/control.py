@@ -46,6 +46,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
+from sheepdog.daemon.cluster.vacancies import VacancyKeeper
 from sheepdog.daemon.cluster.wrong_clock import WrongClock
 from sheepdog.daemon.compat.classic_clients.control_requests import register_classic
 from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
@@ -195,6 +196,7 @@ class Control:
         self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, options.modules)
         self.codings = Codings(state, data.schemes, self.membership, self.settings, backend, spawn)
         VidRows(state, self.membership, self.settings)
+        VacancyKeeper(state, self.membership, backend, spawn)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
 
     def _make_catalog(self) -> None:

@@ -109,6 +109,14 @@ class Recovery(Protocol):
     def clean_epoch(self) -> int:
         """The newest epoch in which all members finished recovery, as far as this sheep knows."""
 
+    @property
+    def has_lost_disk(self) -> bool:
+        """Whether this node has lost a disk, and has not finished a recovery since."""
+
+    @property
+    def is_filled(self) -> bool:
+        """Whether all members are ready for the end of the epoch's layout."""
+
     def status(self) -> RecoveryStatus:
         """The progress of the current recovery."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import astuple, dataclass, field, replace
 from functools import partial
@@ -36,6 +36,7 @@ from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.cluster.connectivity import Connectivity
 from sheepdog.daemon.cluster.crash_watch import CrashWatch
+from sheepdog.daemon.cluster.sick_nodes import SickNodes
 from sheepdog.daemon.cluster.standby_paths import StandbyPaths
 from sheepdog.daemon.compat.classic_clients.inode_coherence import Coherence
 from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
@@ -55,6 +56,7 @@ from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.removals import nodes_removed
 from sheepdog.daemon.requests.client_access import Inodes
+from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
 from sheepdog.daemon.requests.fencing import hello_request
 from sheepdog.daemon.requests.peers import PeerPool
@@ -62,6 +64,7 @@ from sheepdog.daemon.requests.probes import Probes
 from sheepdog.daemon.requests.server import Server
 from sheepdog.daemon.requests.spans import Spans
 from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.requests.trials import Trials
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.pulse import Pulse
 from sheepdog.daemon.runtime.spawner import Spawner
@@ -204,7 +207,7 @@ class Sheep:
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
             ask=lambda node, query: self.control.censuses.ask(node, query.pack()), divergent=self.divergent,
-            inspect_all=inspector.inspect_all,
+            inspect_all=inspector.inspect_all, logs=self._applied_logs,
         )  # fmt: skip
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
@@ -217,8 +220,7 @@ class Sheep:
         )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.divergent, self.stats, clock,
-            parts.notes, start=int(clock.time()) & 0xFFFFFFFF,
-            logs=lambda: (connection.applied for connection in self.server.connections),
+            parts.notes, start=int(clock.time()) & 0xFFFFFFFF, logs=self._applied_logs,
         )  # fmt: skip
         self.gateway: Gateway = path.gateway
         self.primary, self.fences, self.objects = path.primary, path.fences, path.objects
@@ -250,7 +252,15 @@ class Sheep:
         settings.follow(
             REMOVED, lambda _: nodes_removed(self.recovery, self.state, map(os.fsdecode, settings.of(REMOVED)))
         )
-        probes = Probes(self.state, self.peers, self.dispatcher)
+        watch = parts.disk_watch
+        probes = Probes(
+            self.state, self.peers, self.dispatcher, watch.flush_all if watch else None, self.stats.requests
+        )
+        self.sick_nodes = SickNodes(
+            self.state, membership, self.backend, Trials(self.state, self.peers, probes),
+            lambda: max(self.peers.longest_wait_s(), watch.working_s() if watch else 0.0),
+            self.recovery.is_in_maintenance, clock, self.spawn,
+        )  # fmt: skip
         self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
         self.standby_paths = StandbyPaths(self.state, probes, clock)
         if parts.driver.expels:
@@ -359,6 +369,9 @@ class Sheep:
             "work": self.parts.work_waiting(),
         }
 
+    def _applied_logs(self) -> Iterable[AppliedLog]:
+        return (connection.applied for connection in self.server.connections)
+
     async def _facts(self, details: Detail) -> dict[str, object]:
         """See ``Health.facts``."""
         scrub = self.scrubber.status()
@@ -371,6 +384,9 @@ class Sheep:
             "divergent": len(self.divergent.oids) + scrub["repairing"],
             "damaged": len(scrub["unrepairable"]),
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
+            "symptoms": {node.text: str(symptom) for node, symptom in self.sick_nodes.symptoms().items()},
+            "sick": self.sick_nodes.reasons(),
+            "standby": self.state.ring.vacancies.is_idle(self.state.me.id) and bool(self.state.me.space),
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **self.damage.facts(),
             **self.standby_paths.facts(),
@@ -510,6 +526,8 @@ class Sheep:
                 for scope in front_scopes:
                     scope.cancel()
                     await anyio.sleep(FRONT_END_S)
+                if not self.config.nosync:
+                    self.data_path.resync_scheduler.drop_finished_notes()
                 tasks.cancel_scope.cancel()
             self.server.close()
             self.peers.close()
@@ -550,6 +568,7 @@ class Sheep:
                 now = clock.monotonic()
                 self.peers.tick()
                 self.connectivity.tick(now)
+                self.sick_nodes.tick(now)
                 self.data_path.tick(now)
                 self.progress.tick()
                 self.directories.generations.tick()

@@ -19,6 +19,7 @@ from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
 from sheepdog.model.ring import Ring
+from sheepdog.model.settings import DEGRADED_WRITES, ON
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.settings_view import View
@@ -26,6 +27,7 @@ from sheepdog.toolkit.settings_view import View
 CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
 OK: Final = ClusterStatus.OK
 """An alias for the data path, because looking up an enum member costs as much as two calls."""
+_WITHOUT_VACANCIES = ClusterFlag.STRICT | ClusterFlag.RECYCLE_VID
 
 
 def always() -> bool:
@@ -101,6 +103,13 @@ class SheepState:
         """Whether new clones get overlays. A gateway has no store to ask, and knows only those of this release."""
         shares = self.store_name in (PACKS_STORE, *CLASSIC_STORES) if self.store_shares is None else self.store_shares
         return self.thin and shares
+
+    @property
+    def allows_vacancies(self) -> bool:
+        """Whether an epoch may have a layout or sick nodes. It is the same on all members of a running cluster."""
+        is_wanted = self.settings.text(DEGRADED_WRITES, b"") == ON and not self.recovery_disabled
+        has_features = self.thin and self.features.on >= {Feature.METADATA, Feature.VACANCIES}
+        return is_wanted and has_features and not self.flags & _WITHOUT_VACANCIES and not self.ring.classes
 
     @property
     def needed_features(self) -> frozenset[str]:
@@ -197,8 +206,9 @@ class SheepState:
             self.ring = ring
             for node in ring.nodes:
                 if node.id == self.me.id:
-                    # A drained node still announces its own vnodes, which count again when the drain ends.
-                    self.me = replace(node, vnodes=self.me.vnodes) if node.drain_zones else node
+                    # A drained or sick node still announces its own vnodes, which count again afterwards.
+                    is_aside = node.drain_zones or node.id in ring.vacancies.sick
+                    self.me = replace(node, vnodes=self.me.vnodes) if is_aside else node
         if epoch is not None:
             self.epoch = epoch
         if status is not None:

@@ -14,6 +14,7 @@ from struct import Struct, error
 from typing import NamedTuple
 
 from sheepdog.errors import InvalidParameters, ProtocolError
+from sheepdog.model.vacancies import NO_VACANCIES, Vacancies
 
 ANY = "any"  # how operators spell the absence of a class, which is the empty name in the code
 NAME_BYTES_MAX = 16
@@ -47,15 +48,17 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClassMap:
-    """The classes of one epoch. It is empty in a cluster that uses none.
+    """The classes of one epoch. It is false in a cluster that uses none.
 
     :param sizes: class -> ``address:port`` -> the bytes of that node's disks. It lists only the classes that volumes
         use, and keeps absent nodes, so that a node which returns gets its ring positions back at once.
     :param moved: the moves, by anchor.
+    :param vacancies: the other part of an epoch that decides the placement. It is stored and sent with the classes.
     """
 
     sizes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     moved: Mapping[int, Move] = field(default_factory=dict)
+    vacancies: Vacancies = NO_VACANCIES
 
     def __bool__(self) -> bool:
         return bool(self.sizes or self.moved)
@@ -67,7 +70,8 @@ class ClassMap:
         moved: dict[str, bytearray] = {}
         for anchor, move in sorted(self.moved.items()):
             moved.setdefault(move.disk_class, bytearray()).extend(_MOVE.pack(anchor, move.epoch))
-        return cbor2.dumps({"sizes": self.sizes, "moved": moved}, canonical=True) if self else b""
+        more = {"vacancies": self.vacancies.pack()} if self.vacancies else {}
+        return cbor2.dumps({"sizes": self.sizes, "moved": moved, **more}, canonical=True) if self or more else b""
 
     @classmethod
     def unpack(cls, data: bytes) -> ClassMap:
@@ -84,9 +88,10 @@ class ClassMap:
                 for name, records in found["moved"].items()
                 for anchor, epoch in _MOVE.iter_unpack(records)
             }
+            vacancies = Vacancies.unpack(found["vacancies"]) if "vacancies" in found else NO_VACANCIES
         except (cbor2.CBORDecodeError, error, AttributeError, KeyError, TypeError, ValueError) as failure:
             raise ProtocolError(f"the disk classes of an epoch are malformed: {failure}") from None
-        return cls(sizes, moved)
+        return cls(sizes, moved, vacancies)
 
 
 NO_CLASSES = ClassMap()

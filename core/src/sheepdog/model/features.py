@@ -28,6 +28,7 @@ class Feature(StrEnum):
     TENANTS = "tenants"
     THIN = "thin"
     TRASH = "trash"
+    VACANCIES = "vacancies"
 
 
 KNOWN = frozenset(map(str, Feature))

@@ -40,7 +40,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision",
+    "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision", "sick",
 )  # fmt: skip
 """The keywords of all problems that are not mere notices. Monitoring has an alert for each."""
 
@@ -151,7 +151,7 @@ def judge(facts: Facts) -> list[Problem]:
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
-        explained = any(problem.about in ("recovery", "absent", "copies", "missing") for problem in found)
+        explained = any(problem.about in ("recovery", "absent", "copies", "missing", "sick") for problem in found)
         for row in census_findings(facts.census, explained=explained):
             found.append((Problem if row[1] == "census" else Consequence)(*row))
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -342,9 +342,24 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
 def _slow(facts: Facts) -> Iterator[Problem]:
     seen = [(*slowness, name) for _, health in _answers(facts) for name, slowness in health.get("slow", {}).items()]
     worst = {name: (kind, its_s, usual_s) for kind, its_s, usual_s, name in sorted(seen, key=lambda one: one[1])}
-    for name, (kind, its_s, usual_s) in sorted(worst.items())[:NAMED_MAX]:
-        text = f"{name} is slow: {kind} take {its_s * 1e3:.0f} ms there, and {usual_s * 1e3:.1f} ms on the other nodes"
-        yield Problem(HEALTHY, "slow", text, f"check its disks, CPU and network; 'dog node drain {name}' empties it")
+    texts = {
+        name: f"{kind} take {its_s * 1e3:.0f} ms there, and {usual_s * 1e3:.1f} ms on the other nodes"
+        for name, (kind, its_s, usual_s) in worst.items()
+    }
+    texts |= {name: text for _, health in _answers(facts) for name, text in health.get("symptoms", {}).items()}
+    sick = _sick(facts)
+    for name in sorted(texts.keys() - sick.keys())[:NAMED_MAX]:
+        advice = f"check its disks, CPU and network; 'dog node drain {name}' empties it"
+        yield Problem(HEALTHY, "slow", f"{name} is slow: {texts[name]}", advice)
+    for name, why in sorted(sick.items()):
+        advice = f"repair it, and it returns by itself; 'dog cluster sick-hosts --serve {name}' makes it serve now"
+        yield Cause(DEGRADED, "sick", f"{name} has stepped aside, and serves no replicas{why and ': '}{why}", advice)
+
+
+def _sick(facts: Facts) -> dict[str, str]:
+    """The members that have stepped aside, and why."""
+    told = sorted(pair for member in serving(facts.members) for pair in (member.health or {}).get("sick", {}).items())
+    return {name: why for name, why in told if any(member.name == name for member in facts.members)}
 
 
 def _replicas(facts: Facts) -> Iterator[Problem]:
@@ -392,7 +407,7 @@ def _down(facts: Facts, name: str) -> type[Problem]:
 
 
 def _absent(facts: Facts) -> set[str]:
-    return {name for name, _ in missed(facts)} | _waits(facts).keys()
+    return {name for name, _ in missed(facts)} | _waits(facts).keys() | _sick(facts).keys()
 
 
 def _volumes(facts: Facts) -> Iterator[Problem]:
@@ -428,6 +443,8 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         text += f", at most {format_size(left * size)} left"
         if facts.speed and left:
             text += f", about {duration_text(left / facts.speed)}"
+        if standby := [name for name, health in _answers(facts) if health.get("standby") and name not in _sick(facts)]:
+            text += f"; {_named(standby)} will serve replicas after catching up"
         advice = NO_ACTION
         if paused := [name for name, health in _answers(facts) if health["recovery"].get("paused")]:
             text += f"; it pauses, because a disk of {_named(paused)} is nearly full"
@@ -453,7 +470,8 @@ def _maintenance(facts: Facts) -> dict[str, float]:
 
 def _waits(facts: Facts) -> dict[str, float]:
     """Absent node -> seconds until the cluster rebuilds its data."""
-    return {name: s for _, health in _answers(facts) for name, s in health["recovery"].get("awaited", {}).items()}
+    waits = {name: s for _, health in _answers(facts) for name, s in health["recovery"].get("awaited", {}).items()}
+    return {name: waits[name] for name in sorted(waits.keys() - _sick(facts).keys())}
 
 
 def _awaited(facts: Facts) -> Iterator[Problem]:

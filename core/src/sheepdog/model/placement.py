@@ -60,13 +60,17 @@ class Placing:
         """As ``class_of``. Only data objects have a class."""
         return self.class_of(ring, vid_of(oid)) if ring.classes.sizes and is_data(oid) else ""
 
-    def nodes_of(self, ring: Ring, oid: int, copies: int) -> tuple[Node, ...]:
+    def nodes_of(self, ring: Ring, oid: int, copies: int, policy: int = 0) -> tuple[Node, ...]:
         """The nodes that store the object in the epoch of that ring, with the primary first.
 
         If its class has too few zones, other zones make up for them. An object thus has as many shards as it would have
         without a class, and no rule about redundancy needs to know of classes.
+
+        :param policy: not 0 for an erasure-coded object, to which the layout of an epoch does not apply.
         """
         placed_as = self.placement_oid(oid)
+        if ring.vacancies.layout and not policy and is_data(oid):
+            return ring.serving(placed_as, copies)
         name = self.class_of_object(ring, oid)
         if not name:
             return ring.holders(placed_as, copies)

@@ -32,6 +32,7 @@ from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 from sheepdog.model.ordering import in_order
+from sheepdog.model.vacancies import NO_VACANCIES, REPLICAS_MIN, Vacancies
 
 ZONES_MAX = 31  # further zones are not counted, because no object has more replicas or shards
 CACHE_OIDS_MAX = 1 << 17  # cached placements for each ring and number of copies; about 20 MiB when full
@@ -127,7 +128,9 @@ _circles: WeakValueDictionary[tuple[bytes, ...], _Circle] = WeakValueDictionary(
 class Ring:
     """The placement of one epoch. Immutable."""
 
-    __slots__ = ("_known", "_of_classes", "classes", "nodes", "storage", "with_disks", "zones")
+    __slots__ = (
+        "_known", "_layout", "_of_classes", "_plain", "classes", "nodes", "storage", "vacancies", "with_disks", "zones",
+    )  # fmt: skip
 
     nodes: tuple[Node, ...]
     """All members in order of (address, port), gateways included."""
@@ -139,9 +142,13 @@ class Ring:
     """The number of zones among ``storage``, at most 31. No object has more replicas or shards."""
     classes: ClassMap
     """The disk classes of the epoch."""
+    vacancies: Vacancies
+    """Those of ``classes``. Of the methods, only ``serving`` applies them."""
 
     def __init__(self, nodes: Iterable[Node], classes: ClassMap = NO_CLASSES) -> None:
-        self.classes = classes
+        self.classes, self.vacancies = classes, classes.vacancies
+        self._layout = Ring(self.vacancies.layout) if self.vacancies.layout else None
+        self._plain: Ring | None = None
         self._of_classes: dict[str, Ring] = {}
         self.nodes = tuple(sorted(nodes, key=lambda node: (node.id.address, node.id.port)))
         self.storage = tuple(node for node in self.nodes if node.vnodes > 0)
@@ -169,6 +176,25 @@ class Ring:
     def positions(self) -> tuple[int, ...]:
         """All vnode positions, ascending."""
         return self._circle.positions
+
+    @property
+    def plain(self) -> Ring:
+        """The ring that the epoch would have without its vacancies."""
+        if self._plain is None and self.vacancies:
+            self._plain = Ring(self.nodes, replace(self.classes, vacancies=NO_VACANCIES))
+        return self._plain or self
+
+    def serving(self, oid: int, copies: int) -> tuple[Node, ...]:
+        """As ``holders``, for a replicated data object in an epoch that has a layout.
+
+        The next node of the layout fills a vacant position only if too few replicas would be left.
+        """
+        assert self._layout is not None, "the epoch has no layout"
+        found, vacant = self._layout.holders(oid, copies), self.vacancies.vacant
+        kept = tuple(node for node in found if node.id not in vacant) if vacant else found
+        if len(kept) < min(copies, REPLICAS_MIN):
+            return tuple(node for node in self._layout.holders(oid, copies + 1) if node.id not in vacant)
+        return kept
 
     def of_class(self, name: str) -> Ring:
         """The ring of the storage nodes that have disks of a class."""
@@ -264,17 +290,21 @@ def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool, classes
     Drained nodes get no vnodes, and the others get those that they will have when the drained ones have left. But while
     failures leave the others too few zones, the drained nodes store again: they may have the last copies.
 
+    Sick nodes get none either.
+
     :param auto: vnodes follow from the space of each node, and are not those that it announces.
     """
 
     def weigh(some: Sequence[Node]) -> Sequence[Node]:
         return disk_vnodes(some) if mode is VnodeMode.DISK else auto_vnodes(some) if auto else some
 
-    members = tuple(nodes)
+    everyone, sick = tuple(nodes), classes.vacancies.sick
+    members = [node for node in everyone if node.id not in sick]
+    aside = [replace(node, vnodes=0) for node in everyone if node.id in sick]
     others = weigh([node for node in members if not node.drain_zones])
     if len({node.zone for node in others if node.vnodes}) < max((node.drain_zones for node in members), default=0):
-        return Ring(weigh(members), classes)
-    return Ring([*others, *(replace(node, vnodes=0) for node in members if node.drain_zones)], classes)
+        return Ring([*weigh(members), *aside], classes)
+    return Ring([*others, *aside, *(replace(node, vnodes=0) for node in members if node.drain_zones)], classes)
 
 
 class DiskRing:

@@ -30,6 +30,11 @@ _KEPT_BY_NODES = frozenset(
         settings.JOB, settings.HOST, settings.TENANT_SHARE, settings.TENANT_RESTRICTED,
     }
 )  # fmt: skip
+# The texts of the setting with an empty name, and of the others.
+_WORDS: dict[str, tuple[set[str], set[str]]] = {
+    settings.DEGRADED_WRITES: ({settings.ON}, set()),
+    settings.SICK_HOSTS: ({settings.OFF}, {settings.ASIDE, settings.SERVE}),
+}
 
 
 def check_requested(change: settings.Change) -> None:
@@ -45,6 +50,8 @@ def check_requested(change: settings.Change) -> None:
         raise InvalidParameters(
             f"a setting has at most {settings.TEXT_BYTES_MAX} bytes, its name {settings.NAME_BYTES_MAX}"
         )
+    if text is not None and subject in _WORDS and text not in _WORDS[subject][bool(change.name)]:
+        raise InvalidParameters(f"{text!r:.100} is not a valid text for the setting {subject}")
     if text is not None and subject in _JSON:
         try:
             valid = _is_plain(json.loads(text), DEPTH_MAX) and _JSON[subject](text)

@@ -11,6 +11,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import NO_VACANCIES
 
 pytestmark = pytest.mark.anyio
 
@@ -28,7 +29,7 @@ async def test_the_next_epoch_begins_at_once() -> None:
     async def call(node: NodeId, request: object) -> None:
         raise TransportError("nobody is there")
 
-    state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead)))
+    state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead), vacancies=NO_VACANCIES))
     lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None)
 
     with anyio.fail_after(30):

@@ -150,8 +150,8 @@ async def test_whole_shards_are_the_fallback(make_store, monkeypatch, moved, tro
 
             plane.dispatcher._handlers[Op.READ_PEER] = without_flag
         elif trouble == "stale version gone":
-            push = Resyncer.push_patch
-            monkeypatch.setattr(Resyncer, "push_patch", lambda *given: plane.store.purge_stale() or push(*given))
+            push = Resyncer._push_patch
+            monkeypatch.setattr(Resyncer, "_push_patch", lambda *given: plane.store.purge_stale() or push(*given))
         elif trouble == "wrong source":
             ask = Asker.ask_ranges
 

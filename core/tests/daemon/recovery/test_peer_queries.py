@@ -6,6 +6,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery import peer_queries as queries
 from sheepdog.errors import InvalidParameters, ProtocolError
+from sheepdog.wire import bounded
 
 KEYS = [ShardKey(5), ShardKey(6, 2)]
 BATCH = {"epoch": 3, "keys": [[5, -1], [6, 2]]}
@@ -32,6 +33,23 @@ def test_encoding(query, released):
 
     assert cbor2.dumps(query.pack()) == cbor2.dumps(released)
     assert unpack(released) == query
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        queries.ChangesQuery(2**63, 2**32 - 1, 2**64 - 1),
+        queries.ChangedBlocksQuery(3, KEYS, [1, 2**4096 - 1]),
+        queries.BadBlocksQuery(3, 2**64 - 1, -1, 2),
+        queries.BlocksQuery(3, 2**64 - 1, 31, [2**20 - 1] * queries.BLOCKS_MAX),
+    ],
+)
+def test_the_largest_values_pass_the_limits_of_a_request(query):
+    """A node refuses CBOR tags, which a number of more than 64 bits would need."""
+    body = cbor2.dumps(query.pack())
+
+    assert not list(bounded.scan(body))
+    assert queries.unpack(cbor2.loads(body)) == query
 
 
 @pytest.mark.parametrize(

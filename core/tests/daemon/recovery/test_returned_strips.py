@@ -48,7 +48,7 @@ async def content_after(monkeypatch, reached, *absences):
 
         with monkeypatch.context() as patch:
             patch.setattr(Resyncer, "push_shard", too_slow)
-            patch.setattr(Resyncer, "push_patch", too_slow)
+            patch.setattr(Resyncer, "_push_patch", too_slow)
             for absent in absences:
                 await made.change(*(member for member in range(4) if member not in absent))
                 plane = made.sheep[3]

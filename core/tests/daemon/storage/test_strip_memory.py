@@ -26,6 +26,7 @@ def test_a_torn_snapshot_keeps_the_records_of_the_previous_file():
 
 
 def test_a_decision_drops_the_record():
+    """A change that is decided can no longer be rolled back."""
     replayed = two_changes()
 
     replayed.take(JournalEntry(JournalKind.STRIPS, 0, data=pack_known({}, {KEY.oid: PRIMARY | 2})))

@@ -23,6 +23,8 @@ MODULES = {
     "revoke": "revoke",
     "rotate": "rotate",
     "local-access": "local_access",
+    "degraded-writes": "degraded_writes",
+    "sick-hosts": "degraded_writes",
     "versions": "versions",
     "finish-upgrade": "versions",
     "thin": "thin",

@@ -52,7 +52,7 @@ def maintenance(
     seconds = MAINTENANCE_DEFAULT_S if duration is None else parse_seconds(duration)
     if seconds is None:
         fail(f"Invalid duration '{duration}': give a number with s, m or h, such as 90m", EXIT_USAGE)
-    cluster, address = management.cluster(session), _address(session, host)
+    cluster, address = management.cluster(session), host_address(session, host)
     with failing(f"{'start' if switch == 'on' else 'end'} the maintenance of {host}"):
         nodes = cluster.start_maintenance(address, seconds) if switch == "on" else cluster.end_maintenance(address)
     _print(session, nodes, _maintenance_text, as_json=as_json)
@@ -78,7 +78,7 @@ def drain(
     as_json: Json = False,
 ) -> None:
     """Move all data off a host or one of its disks, keeping the full redundancy."""
-    cluster, address = management.cluster(session), _address(session, host)
+    cluster, address = management.cluster(session), host_address(session, host)
     if disk is not None:
         disk = mounted_at(disk_path(split_host(address)[0], disk), split_host(address)[0])
     what = host if disk is None else f"the disk {disk} of {host}"
@@ -169,7 +169,7 @@ def remove(
     as_json: Json = False,
 ) -> None:
     """Take a drained or lost host out of the cluster, with its vote and certificate."""
-    address = _address(session, host)
+    address = host_address(session, host)
     with failing(f"remove {host}"):
         cluster = management.cluster(session)
         try:  # the refusal names the volumes whose newest writes may be lost
@@ -196,7 +196,7 @@ def states(
     as_json: Json = False,
 ) -> None:
     """List the nodes that are up, down, in maintenance, draining or removed."""
-    address = None if host is None else _address(session, host)
+    address = None if host is None else host_address(session, host)
     with failing("list the nodes"):
         nodes = management.cluster(session).node_states(address)
     if as_json:
@@ -229,7 +229,7 @@ def _states(node: NodeState) -> dict[str, str]:
     return {keyword: text for applies, keyword, text in found if applies}
 
 
-def _address(session: Session, text: str) -> str:
+def host_address(session: Session, text: str) -> str:
     """A name is resolved here, because the operator's host may know other names than the sheep's."""
     host, port = split_host(text)
     if host.isdigit():

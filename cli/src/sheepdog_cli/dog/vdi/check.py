@@ -91,7 +91,7 @@ def _check_existence(session: Session, shown: str, header: InodeHeader, oids: li
     ring = ring_of(locator, session.nodes, session.epoch)
     wanted: dict[str, list[int]] = {node.id.text: [] for node in session.nodes}
     for oid in oids:
-        for node in locator.nodes_of(ring, oid, locator.redundancy_of(oid, header)[0]):
+        for node in locator.nodes_of(ring, oid, *locator.redundancy_of(oid, header)):
             wanted[node.id.text].append(oid)
     lost = 0
     for node in session.nodes:

@@ -59,8 +59,8 @@ def location(
         oid = data_oid(owner, index)
     locator = locator_of(session)
     ring = ring_of(locator, session.nodes, session.epoch)
-    copies, _ = locator.redundancy_of(oid, header)
-    wanted = [node.id.text for node in locator.nodes_of(ring, oid, copies)]
+    copies, policy = locator.redundancy_of(oid, header)
+    wanted = [node.id.text for node in locator.nodes_of(ring, oid, copies, policy)]
     if as_json:
         answers = {node.id.text: _has(session, node, oid) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": copies, "nodes": answers, "placement": wanted})

@@ -55,9 +55,9 @@ def track(
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
     locator = locator_of(session)
-    copies, _ = locator.redundancy_of(oid, header)
+    copies, policy = locator.redundancy_of(oid, header)
     places = [
-        (entry.epoch, _places(locator, ring_of(locator, entry.nodes, entry.epoch), oid, copies))
+        (entry.epoch, _places(locator, ring_of(locator, entry.nodes, entry.epoch), oid, copies, policy))
         for entry in stat.entries
     ]
     if as_json:
@@ -76,7 +76,7 @@ def track(
         out("".join(node + "\n" for node in nodes))
 
 
-def _places(locator: Locator, ring: Ring, oid: int, copies: int) -> list[str]:
-    if len(ring.storage) < copies:
+def _places(locator: Locator, ring: Ring, oid: int, copies: int, policy: int) -> list[str]:
+    if len(ring.storage) < copies and not ring.vacancies.layout:
         return [node.id.text for node in ring.storage]
-    return [node.id.text for node in locator.nodes_of(ring, oid, copies)]
+    return [node.id.text for node in locator.nodes_of(ring, oid, copies, policy)]

@@ -153,13 +153,13 @@ class Stored:
 
     def _expected(self, ring: Ring, group: int, bits: int, copies: int, policy: int) -> dict[Place, int]:
         """Where these objects belong in the epoch of that ring."""
-        if not policy and len(ring.storage) == ring.zones <= copies:
+        if not policy and len(ring.storage) == ring.zones <= copies and not ring.vacancies.layout:
             return {(node.id, REPLICA): bits for node in ring.storage}
         by_identity: dict[tuple[int, int], int] = {}  # hashing a node's id would take most of the time
         ids: dict[int, NodeId] = {}
         nodes_of = self._state.vdis.placing.nodes_of
         for oid, bit in oids_of(group, bits):
-            for position, node in enumerate(nodes_of(ring, oid, copies)):
+            for position, node in enumerate(nodes_of(ring, oid, copies, policy)):
                 key = id(node), position if policy else REPLICA
                 ids[key[0]] = node.id
                 by_identity[key] = by_identity.get(key, 0) | bit

@@ -9,13 +9,14 @@ only absent hosts know. The census says which redundancies are in use.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.census import Census, RedundancyInUse
-from sheepdog.model.node import NodeId
+from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import REPLICAS_MIN
 
 EPOCHS_MAX = 256  # a longer history is not examined
 
@@ -70,11 +71,20 @@ async def find_gap(
         ring = await ring_of(epoch)
         if ring is None:
             return f"the members of epoch {epoch} are not known"
-        lacking = [node for node in ring.storage if not has_data(node.id, epoch)]
-        zones = len({node.zone for node in lacking})
-        for kind in sorted(kinds, key=lambda kind: kind.shards):
-            if zones and min(kind.shards, ring.zones) - zones < kind.shards_to_read:
+        for kind, nodes, shards in _guarantees(ring, kinds):
+            lacking = [node for node in nodes if not has_data(node.id, epoch)]
+            if lacking and shards - len({node.zone for node in lacking}) < kind.shards_to_read:
                 what = f"the erasure code {kind.redundancy}" if kind.policy else plural(kind.shards, "copy", "copies")
                 names = ", ".join(node.id.text for node in lacking)
                 return f"volumes with {what} need data that {names} stored in epoch {epoch}{in_the_way(kind)}"
     return None
+
+
+def _guarantees(ring: Ring, kinds: Sequence[RedundancyInUse]) -> Iterator[tuple[RedundancyInUse, Sequence[Node], int]]:
+    """Each redundancy with the nodes that its objects were on in that epoch, and the fewest shards that one had."""
+    layout, serving = ring.vacancies.layout, ring.vacancies.serving
+    for kind in sorted(kinds, key=lambda kind: kind.shards):
+        yield kind, ring.storage, min(kind.shards, ring.zones)
+        if layout and not kind.policy:
+            positions = min(kind.shards, len({node.zone for node in layout})) - bool(ring.vacancies.vacant)
+            yield kind, serving, max(positions, min(kind.shards, REPLICAS_MIN))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Clock
@@ -24,9 +25,10 @@ from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, JoinRefused
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
-from sheepdog.model.disk_classes import NO_CLASSES
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring, weighted_ring
+from sheepdog.model.vacancies import NO_VACANCIES, Vacancies
 
 logger = logging.getLogger(__name__)
 
@@ -105,14 +107,33 @@ class Epochs(SessionKeeper):
     def _nodes(self) -> tuple[Node, ...]:
         return tuple(member.node for member in self.members())
 
-    def _ring(self) -> Ring:
+    def _ring(self, classes: ClassMap | None = None) -> Ring:
         auto = ClusterFlag.AUTO_VNODES in self.state.flags if self.state.ctime else self.auto_vnodes
-        return weighted_ring(self._nodes(), self.state.mode, auto=auto, classes=self.classes)
+        return weighted_ring(
+            self._nodes(), self.state.mode, auto=auto, classes=self.classes if classes is None else classes
+        )
 
-    async def _refresh(self, *, changed: bool) -> None:
+    def next_vacancies(self, sick: frozenset[NodeId] | None = None) -> Vacancies:
+        """The vacancies for an epoch of the present members, which follows one in which the cluster runs.
+
+        :param sick: without it, the sick nodes stay so, unless a storage node of another zone has left.
+        """
+        state, before = self.state, self.state.ring
+        if state.status is not ClusterStatus.OK or not state.allows_vacancies:
+            return NO_VACANCIES
+        if sick is None:
+            sick, present = before.vacancies.sick, {node.id for node in self._nodes()}
+            zones = {node.zone for node in (*before.nodes, *before.vacancies.layout) if node.id in sick}
+            if any(node.id not in present and node.zone not in zones for node in before.storage):
+                sick = frozenset()
+        ring = self._ring(replace(self.classes, vacancies=Vacancies(sick=sick)))
+        return before.vacancies.following(before.storage, ring.storage, sick)
+
+    async def _refresh(self, *, changed: bool, vacancies: Vacancies = NO_VACANCIES) -> None:
         """Updates the status, the epoch and the ring from the members.
 
         :param changed: a running cluster needs a new epoch even if the set of members is that of the newest one.
+        :param vacancies: of a new epoch in a running cluster.
         """
         state = self.state
         running = state.status is ClusterStatus.OK
@@ -125,7 +146,7 @@ class Epochs(SessionKeeper):
         last = {node.id: (node.shares, node.drain_zones) for node in self.epoch_nodes}
         if running:
             if changed or present != last:
-                await self.begin_epoch()
+                await self.begin_epoch(vacancies=vacancies)
             else:
                 self._install_ring()
         elif last.keys() <= present.keys() and not self.metadata.is_awaited():
@@ -137,15 +158,17 @@ class Epochs(SessionKeeper):
             self._install_ring()
             self._fetch_epochs()
 
-    async def reconsider(self) -> None:
-        """Starts a waiting cluster, if nothing prevents that any more."""
+    async def reconsider(self, vacancies: Vacancies = NO_VACANCIES) -> None:
+        """Starts a waiting cluster, if nothing prevents that any more. The parameter is that of ``_refresh``."""
         if not self._ending:
-            await self._refresh(changed=False)
+            await self._refresh(changed=False, vacancies=vacancies)
 
     def _install_ring(self) -> None:
         self.state.install(members=self._nodes(), ring=self._ring())
 
-    async def begin_epoch(self, change: Callable[[], None] = lambda: None) -> None:
+    async def begin_epoch(
+        self, change: Callable[[], None] = lambda: None, *, vacancies: Vacancies = NO_VACANCIES
+    ) -> None:
         """Begins a new epoch of the present members, and starts the recovery from the previous one.
 
         :param change: changes the state in the same instant as the epoch.
@@ -154,6 +177,7 @@ class Epochs(SessionKeeper):
         before = self.epoch_nodes
         old_ring = state.ring if state.status is ClusterStatus.OK else Ring(before, self.classes)
         await self._start_serving(before, state.epoch)
+        self.classes = replace(self.classes, vacancies=vacancies)
         ring = self._ring()
         epoch = state.epoch + 1
         self.epoch_nodes = ring.nodes
@@ -165,6 +189,8 @@ class Epochs(SessionKeeper):
         state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring)
         self.log.clean = False
         logger.info("epoch=%d members=%d zones=%d", epoch, len(ring.nodes), ring.zones)
+        if vacancies.layout:
+            logger.info("replicas stay on %s", ", ".join(node.id.text for node in vacancies.serving))
         self._backend.recovery.membership_changed(old_ring, True)
         self._fetch_epochs()
         if self.oldest:

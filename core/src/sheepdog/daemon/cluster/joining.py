@@ -40,6 +40,7 @@ from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.disk_classes import NO_CLASSES
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import NO_VACANCIES
 from sheepdog.model.vdi_state import VdiState
 
 logger = logging.getLogger(__name__)
@@ -126,7 +127,7 @@ class Joining(Epochs):
 
     def _judge(self, node: NodeId, nonce: int, reason: str | None) -> None:
         if reason is None:
-            self.send_soon(messages.WELCOME, node=node.pack(), nonce=nonce)
+            self.send_soon(messages.WELCOME, node=node.pack(), nonce=nonce, empty=not self.state.vdis.schemes)
         else:
             logger.warning("node=%s is refused: %s", node.text, reason)
             self.send_soon(messages.REFUSE, node=node.pack(), nonce=nonce, why=reason)
@@ -162,7 +163,7 @@ class Joining(Epochs):
             await self._adopt(sender)
         elif member is not None and self.admitted:
             before, epoch = self.epoch_nodes, self.state.epoch
-            await self._admit(member)
+            await self._admit(member, empty=bool(fields.get("empty")))
             self.frozen.keep(member.greeting.nonce, self._transfer(before, advanced=self.state.epoch != epoch).pack)
         self._decide()
 
@@ -187,8 +188,11 @@ class Joining(Epochs):
         self._attach()
         logger.info("node=%s is the first member, epoch=%d status=%s", state.me.id.text, state.epoch, state.status.name)
 
-    async def _admit(self, member: Member) -> None:
-        """Admits ``member``, and updates the status, the epoch and the volumes from its greeting."""
+    async def _admit(self, member: Member, *, empty: bool = False) -> None:
+        """Admits ``member``, and updates the status, the epoch and the volumes from its greeting.
+
+        :param empty: the cluster has no volume, so that there is nothing to catch up with.
+        """
         state, greeting = self.state, member.greeting
         if state.status is ClusterStatus.WAIT and greeting.ctime and (not state.ctime or self._is_newer(greeting)):
             adopt_configuration(state, greeting)
@@ -212,7 +216,7 @@ class Joining(Epochs):
         self.guard.admitted(member)
         self._change(member.admit())
         logger.info("node=%s joined", member.node.id.text)
-        await self.reconsider()
+        await self.reconsider(NO_VACANCIES if empty else self.next_vacancies())
 
     def _is_newer(self, greeting: Greeting) -> bool:
         if greeting.ctime != self.state.ctime:

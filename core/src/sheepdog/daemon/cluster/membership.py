@@ -225,7 +225,7 @@ class Membership(Joining):
             logger.info("only gateway nodes are remaining, exiting")
             self._lifecycle.stop(0, "only gateway nodes are remaining, exiting")
             return
-        await self._refresh(changed=True)
+        await self._refresh(changed=True, vacancies=self.next_vacancies())
 
     async def _updated(self, event: Updated) -> None:
         member = self._members.get(event.node.id)

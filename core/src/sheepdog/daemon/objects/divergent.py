@@ -186,11 +186,12 @@ class DivergentObjects:
         """
         for oid in [oid for oid in self._incomplete if oid in self.hopeless]:
             self._release(oid)  # its resync may take long, and the local notes keep it
-        active = {*self._inflight.values(), *self.oids}
-        for log in logs:
-            active.update(oid for _, oid in log)
-        self._noted = active
-        self._notes.turn(sorted(active))
+        self._noted = self.unfinished(logs)
+        self._notes.turn(sorted(self._noted))
+
+    def unfinished(self, logs: Iterable[AppliedLog]) -> set[int]:
+        """The objects with a change that this sheep has, and another replica node may lack."""
+        return {*self._inflight.values(), *self.oids, *(oid for log in logs for _, oid in log)}
 
     def be_cautious(self, marked: Iterable[int]) -> None:
         """Treats every object as marked until ``trust``, and marks ``marked`` for a resync."""

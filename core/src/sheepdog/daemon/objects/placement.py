@@ -97,12 +97,13 @@ class Placement:
         self.here = self.index == 0  # we are the primary
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
-        self.short = len(self.replica_nodes) < scheme.shards  # fewer zones than copies
+        self.short = len(self.replica_nodes) < scheme.shards and ring.zones < scheme.shards  # too few zones
         self.writes_well = False  # the last small write to our copy succeeded; no promise for the next one
 
     def replica_nodes_in(self, ring: Ring, copies: int = 0) -> tuple[NodeId, ...]:
         """The nodes of the object under another ring, and with ``copies`` for another number of replicas."""
-        return tuple(node.id for node in self.placing.nodes_of(ring, self.replica.oid, copies or self.copies))
+        nodes = self.placing.nodes_of(ring, self.replica.oid, copies or self.copies, self.policy)
+        return tuple(node.id for node in nodes)
 
 
 class PlainObjects(dict[int, Placement | None]):
@@ -175,7 +176,7 @@ class Placer:
         if always_replicated(oid):
             policy = 0
         scheme = scheme_for(oid, self._scheme_of(policy, copies), unit_shift)
-        nodes = placing.nodes_of(ring, oid, scheme.shards)
+        nodes = placing.nodes_of(ring, oid, scheme.shards, policy)
         replica_nodes = self._replica_nodes.get(identities := tuple(map(id, nodes)))
         if replica_nodes is None:
             replica_nodes = self._replica_nodes[identities] = ReplicaNodes.of(nodes, state.me.id, self._peers)
@@ -194,15 +195,15 @@ class Placer:
         """
         me, vdis = self._state.me.id, self._state.vdis
         zone = next((node.zone for node in ring.nodes if node.id == me), None)  # cheaper to compare than ids
-        known: dict[int, tuple[tuple[int, ...] | None, int, bool]] = {}  # by the id without its index
+        known: dict[int, tuple[tuple[int, ...] | None, int, bool, int]] = {}  # by the id without its index
 
         def locate(oid: int) -> int | None:
             vid, entry = oid >> VID_SHIFT & VID_MASK, known.get(oid >> VID_SHIFT)
             if entry is None or entry[0] is not vdis.schemes.get(vid):
                 one = self.placement(oid)
                 copies = min(one.copies, lowered.get(vid, one.copies)) if lowered and one.identical else one.copies
-                entry = known[oid >> VID_SHIFT] = vdis.schemes.get(vid), copies, one.identical
-            for at, node in enumerate(vdis.placing.nodes_of(ring, oid, entry[1])):
+                entry = known[oid >> VID_SHIFT] = vdis.schemes.get(vid), copies, one.identical, one.policy
+            for at, node in enumerate(vdis.placing.nodes_of(ring, oid, entry[1], entry[3])):
                 if node.zone == zone and node.id == me:
                     return REPLICA if entry[2] else at
             return None

@@ -110,6 +110,12 @@ class ResyncScheduler:
                         self._ask(oid)
                 self._probe(now)
 
+    def drop_finished_notes(self) -> None:
+        """Keeps only the notes of unfinished changes, so that this node compares fewer objects after a restart."""
+        if self._state.status is ClusterStatus.OK:  # as in ``tick``
+            for _ in range(2):
+                self._divergent.turn(self._logs())
+
     def _probe(self, now: float) -> None:
         """Retries the oldest object whose resync failed for a lasting cause, because the cause may be gone."""
         hopeless = self._divergent.hopeless

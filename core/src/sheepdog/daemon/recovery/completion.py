@@ -51,6 +51,11 @@ class Completion:
     def __post_init__(self) -> None:
         self._finished: dict[int, set[NodeId]] = {}  # by epoch
 
+    @property
+    def is_filled(self) -> bool:
+        """Whether all members have announced that they are ready for the end of the layout."""
+        return self._finished.get(self._state.epoch, set()).issuperset(member.id for member in self._state.ring.nodes)
+
     async def finish(self) -> bool:
         """Ends a recovery that has nothing left to fetch. False means that more shards were listed."""
         causes, missing, shared = self._causes, self._missing, self._shared
@@ -98,10 +103,10 @@ class Completion:
         if node in done or epoch == shared.progress.clean_epoch:
             self._causes.doubts += 1  # it has recovered again, and may have found objects that others lack
         done.add(node)
-        if epoch != state.epoch or len(done) < len(state.ring.nodes):
+        if epoch != state.epoch or len(done) < len(state.ring.nodes) or not self.is_filled:
             return
-        if not done.issuperset(member.id for member in state.ring.nodes):
-            return
+        if state.ring.vacancies.layout:
+            return  # its objects may lack replicas, so it never becomes clean
         self.clear()
         if self._marker is not None:
             self._marker.handed = {}

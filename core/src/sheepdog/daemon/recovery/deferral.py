@@ -1,12 +1,12 @@
 """Decides which missing shards can wait, because the node that has them is expected back.
 
-A node that leaves always starts a new epoch, in which other nodes take its place. Deferring changes only *when* they
-fetch its shards in the background. A shard that a request needs is still fetched at once, so every acknowledged write
-is on all nodes of its epoch, and no guarantee of recovery depends on this module or on a clock. Each node decides
-alone; one that decides differently only moves data sooner or later than the others.
+A node that leaves always starts a new epoch, in which other nodes take its place, or prepare to (``model.vacancies``).
+Deferring changes only *when* they fetch its shards in the background. A shard that a request needs is still fetched at
+once, so every acknowledged write is on all nodes that serve its object, and no guarantee of recovery depends on this
+module or on a clock. Each node decides alone; one that decides differently only moves data sooner or later.
 
-An absent node is *awaited* while it is in maintenance, or during the grace period if its zone is the only absent one.
-As soon as any absent node is not awaited, nothing is deferred.
+An absent or sick node is *awaited* while it is in maintenance, or during the grace period if its zone is the only
+absent one. As soon as any absent node is not awaited, nothing is deferred.
 """
 
 from __future__ import annotations
@@ -64,6 +64,10 @@ class Deferral:
             if node.text == ended:
                 self._left[node] = replace(self._left[node], until_s=0.0)
 
+    def is_in_maintenance(self, node: NodeId) -> bool:
+        """Whether the operator has announced that the node may leave."""
+        return node in self._maintenance
+
     def clear(self) -> None:
         """Forgets the absent nodes. Called when the epoch is clean, so that no data depends on them."""
         self._left = {}
@@ -79,10 +83,11 @@ class Deferral:
         return absent
 
     async def deferred(self, keys: Iterable[ShardKey], awaited: Iterable[Awaited]) -> set[ShardKey]:
-        """Those of the shards that would not belong here if the awaited nodes were members."""
+        """Those of the shards that would not belong here if the awaited nodes were members, and no layout applied."""
         state, me = self._state, self._state.me.id
-        nodes = [*state.ring.nodes, *(one.node for one in awaited)]
-        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=state.ring.classes)
+        present, classes = self._present(), state.ring.plain.classes
+        nodes = [*(node for node in state.ring.nodes if node.id in present), *(one.node for one in awaited)]
+        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=classes)
         found = set()
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:
@@ -93,4 +98,4 @@ class Deferral:
         return found
 
     def _present(self) -> set[NodeId]:
-        return {node.id for node in self._state.ring.nodes}
+        return {node.id for node in self._state.ring.nodes} - self._state.ring.vacancies.sick

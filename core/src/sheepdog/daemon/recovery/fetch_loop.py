@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import anyio
 
 from sheepdog.contracts.services import Clock
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.interfaces import Awaited
+from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.lister import LIST_RETRY_S
 from sheepdog.daemon.recovery.missing import Missing
@@ -19,6 +22,7 @@ from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.run_state import Causes, RunState
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState
+from sheepdog.errors import SheepdogError
 from sheepdog.model.plural import plural
 
 logger = logging.getLogger(__name__)
@@ -31,7 +35,8 @@ ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
 class FetchLoop:
     """Decides when the listed shards of one node are fetched.
 
-    :param _purger: ``None`` on a gateway.
+    :param _purger: ``None`` on a gateway, as is ``_catch_up``.
+    :param _announce: broadcasts that this node is ready for the end of an epoch's layout.
     """
 
     _state: SheepState
@@ -42,6 +47,8 @@ class FetchLoop:
     _passes: Passes
     _deferral: Deferral
     _purger: Purger | None
+    _catch_up: CatchUp | None
+    _announce: Callable[[int], Awaitable[None]]
     _clock: Clock
 
     def __post_init__(self) -> None:
@@ -54,18 +61,27 @@ class FetchLoop:
         self._causes.wake()
 
     async def fetch_all(self) -> None:
-        """Fetches everything listed, a few at a time, until done, switched off or replaced."""
-        missing, passes = self._missing, self._passes
-        while missing.todo and not self._halted():
+        """Fetches everything listed, a few at a time, until done, switched off or replaced.
+
+        In an epoch with a layout it is never done, because requests may still need the shards that it has left out.
+        """
+        missing, passes, layout = self._missing, self._passes, self._state.ring.vacancies.layout
+        while (missing.todo or layout) and not self._halted():
             if not self._state.settings_complete:  # after a total outage, they may say that a host is in maintenance
                 await anyio.sleep(LIST_RETRY_S)
                 continue
             changes, awaited = self._maintenance_changes, self._awaited()
-            deferred = await self._deferral.deferred(list(missing.todo), awaited) if awaited else set()
+            deferred = await self._deferral.deferred(list(missing.todo), awaited) if awaited or layout else set()
             deferred -= missing.misplaced
+            if layout and not await self._begin_standby(deferred):
+                await anyio.sleep(RETRY_S)
+                continue
             await passes.run(deferred, partial(self._halted, changes))
-            if deferred and missing.todo.keys() <= deferred:
+            if deferred and awaited and missing.todo.keys() <= deferred:
                 await self._wait_for(awaited, changes)
+                continue
+            if layout and missing.todo.keys() <= deferred:
+                await self._await_end_of_layout(changes)
                 continue
             if (missing.no_room or passes.paused) and self._purger is not None and await self._purger.make_room():
                 continue
@@ -76,6 +92,34 @@ class FetchLoop:
             while missing.todo and not self._halted() and self._clock.monotonic() < until:
                 await anyio.sleep(RETRY_S)
 
+    async def _begin_standby(self, deferred: Set[ShardKey]) -> bool:
+        """Prepares for the replicas that this node is about to fetch and not to serve. False means retry."""
+        is_wanted = self._shared.standby.is_wanted
+        is_needed = any(key not in deferred and is_wanted(key.oid) for key in self._missing.todo)
+        return not is_needed or self._catch_up is None or await self._catch_up.begin()
+
+    async def _await_end_of_layout(self, changes: int) -> None:
+        """Announces when this node is ready, and returns when anything has changed."""
+        state, epoch, is_announced = self._state, self._state.epoch, False
+        while not self._halted(changes):
+            self._run.waiting_for = awaited = tuple(self._awaited())
+            # A sick node keeps its replicas while it may return, and while no other zone can take them.
+            keeps = state.me.id in state.ring.vacancies.sick and (awaited or state.ring.zones < max(state.widths))
+            if not is_announced and not keeps and (self._catch_up is None or self._catch_up.is_ready):
+                with suppress(SheepdogError):
+                    await self._announce(epoch)
+                    is_announced = True
+            with anyio.move_on_after(RETRY_S if is_announced or keeps else LIST_RETRY_S):
+                await self._causes.wait()
+            self._causes.rearm()
+        self._run.waiting_for = ()
+
+    @property
+    def has_lost_disk(self) -> bool:
+        """See ``interfaces.Recovery``."""
+        progress = self._shared.progress
+        return self._causes.lacking and bool(progress.lossy) and progress.lossy >= progress.clean_epoch
+
     def _halted(self, changes: int | None = None) -> bool:
         """Whether fetching must stop. It also must if ``_maintenance_changes`` no longer equals ``changes``."""
         outdated = changes not in (None, self._maintenance_changes)
@@ -83,9 +127,7 @@ class FetchLoop:
 
     def _awaited(self) -> list[Awaited]:
         """The absent nodes to wait for. None after the loss of a disk, since an object may then lack two shards."""
-        progress = self._shared.progress
-        lost_disk = self._causes.lacking and progress.lossy and progress.lossy >= progress.clean_epoch
-        return [] if lost_disk else self._deferral.awaited()
+        return [] if self.has_lost_disk else self._deferral.awaited()
 
     async def _wait_for(self, awaited: Sequence[Awaited], changes: int) -> None:
         """Returns when the first of the nodes has run out of time, or anything else has changed."""

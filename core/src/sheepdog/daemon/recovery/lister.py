@@ -19,7 +19,7 @@ import cbor2
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.groups import (
@@ -103,11 +103,14 @@ class Lister:
         executor: Executor,
         met: Callable[[NodeId, int], None],
         ask: Ask | None = None,
+        is_wanted: Callable[[int], bool] = lambda _: False,
     ) -> None:
         """
         :param met: ``met(node, epoch)`` is called when a member has answered under that epoch.
         :param ask: without it, no inventories are used.
+        :param is_wanted: whether this node is to have a standby replica of the object.
         """
+        self._is_wanted = is_wanted
         self._ask = ask
         self._state = state
         self._peers = peers
@@ -327,7 +330,9 @@ class Lister:
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
-            if (index := locate(oid)) is None or (key := ShardKey(oid, index)) in here or unwanted(oid):
+            if (index := locate(oid)) is None and self._is_wanted(oid):
+                index = REPLICA
+            if index is None or (key := ShardKey(oid, index)) in here or unwanted(oid):
                 continue
             if each and oid >> SHIFT != group:
                 group, needed = oid >> SHIFT, self._placer.placement(oid).scheme.shards_to_read

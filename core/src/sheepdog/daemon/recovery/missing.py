@@ -203,7 +203,7 @@ class Missing:
         placement = self._placer.placement(oid)
         if self._shared.removed_here(oid):
             return Result.NO_OBJ
-        if not placement.local:
+        if not placement.local and not self._shared.standby.takes(oid):
             return Result.OLD_NODE_VER
         if not placement.identical:
             return await self._fetch_shard(oid, placement)

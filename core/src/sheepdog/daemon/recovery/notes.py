@@ -71,6 +71,7 @@ class Progress:
     :param clean_epoch_of: by node, the last clean epoch of which it was a member. It had handed over all that it held
         before that epoch.
     :param disks: the directories that have stored objects. If one of them is absent, shards may be missing.
+    :param standby: if not 0, the node has standby replicas, which have all writes up to this epoch (``standby``).
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.
     """
@@ -83,6 +84,7 @@ class Progress:
     disks: list[str] = field(default_factory=list)
     clean_epoch_of: dict[str, int] = field(default_factory=dict)
     lowered: list[list[int]] = field(default_factory=list)
+    standby: int = 0
 
     def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """In their order, the unchecked epochs before ``last``, and the lowered replica counts (by vid) up to it."""

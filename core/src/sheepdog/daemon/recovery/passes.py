@@ -42,6 +42,8 @@ class Passes:
         self._parallel = parallel
         self.paused = False
         """The last pass has left shards out because a disk is nearly full."""
+        self.current: Set[ShardKey] = frozenset()
+        """The shards that may be under way."""
 
     async def run(self, deferred: Set[ShardKey], halted: Callable[[], bool]) -> None:
         """Runs one pass, which ends early if ``halted()`` is true."""
@@ -63,6 +65,7 @@ class Passes:
                     await missing.bring(key)
 
         while not halted() and (some := list(islice(listed, AT_ONCE))):
+            self.current = frozenset(some)
             if self._batches and self._marker and self._batches.usable and not self._pace.throttle()[2]:
                 missing.arrived(await self._batches.revive(some, self._marker.handed))
                 due = [key for key in some if key in missing.todo and key not in missing.misplaced]
@@ -71,6 +74,7 @@ class Passes:
             async with anyio.create_task_group() as tasks:
                 for _ in range(self._parallel):
                     tasks.start_soon(work, left)
+        self.current = frozenset()
         if paused and not self.paused:
             logger.warning("recovery pauses, because a disk is nearly full; objects left: %d", len(missing.todo))
         self.paused = paused

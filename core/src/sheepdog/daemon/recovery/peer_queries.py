@@ -12,6 +12,7 @@ from typing import ClassVar, Self, TypeAlias
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.recovery.block_record import OFFSET_MAX
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.node import NodeId
 
@@ -48,6 +49,14 @@ class RecordQuery(Query):
     do = "record"
     ctime: int
     since: int
+
+
+@dataclass(frozen=True)
+class ChangesQuery(RecordQuery):
+    """As ``RecordQuery``, for the blocks that have changed after the period ``after``; with -1, for none."""
+
+    do = "changed"
+    after: int
 
 
 @dataclass(frozen=True)
@@ -110,6 +119,18 @@ class ReplicasQuery(BatchQuery):
 
 
 @dataclass(frozen=True)
+class ChangedBlocksQuery(BatchQuery):
+    """Asks for the content of some blocks of each replica. ``blocks`` has a bitmap for each."""
+
+    do = "copy"
+    blocks: Sequence[int]
+
+    def pack(self) -> Fields:
+        """The bitmaps become bytes, because a request has no numbers of more than 64 bits."""
+        return super().pack() | {"blocks": [one.to_bytes(one.bit_length() + 7 >> 3, "little") for one in self.blocks]}
+
+
+@dataclass(frozen=True)
 class BadBlocksQuery(Query):
     """Asks for the bad blocks of the live shard, or of a version that was valid in the epoch ``since`` or later."""
 
@@ -143,7 +164,7 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlo
 
     def within(value: object, first: int, end: int) -> int:
         if not isinstance(value, int) or not first <= value < end:
-            raise ProtocolError(f"{value!r} is not a number from {first} to {end - 1}")
+            raise ProtocolError("a number in a query of recovery is out of range")
         return value
 
     match fields.get("do"):
@@ -151,6 +172,14 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlo
             return AllowanceQuery()
         case RecordQuery.do:
             return RecordQuery(number("ctime"), number("since"))
+        case ChangesQuery.do:
+            return ChangesQuery(number("ctime"), number("since"), within(fields.get("after"), -1, 1 << 64))
+        case ChangedBlocksQuery.do:
+            packed = messages.sequence(fields, "blocks")
+            numbers = (int.from_bytes(one, "little") if isinstance(one, bytes) else None for one in packed)
+            bitmaps = [within(one, 0, 1 << (OFFSET_MAX >> 12)) for one in numbers]
+            within(sum(one.bit_count() for one in bitmaps), 0, OFFSET_MAX >> 11)
+            return ChangedBlocksQuery(number("epoch"), _keys(fields), bitmaps)
         case LiveQuery.do:
             return LiveQuery(number("epoch"), _keys(fields))
         case SumsQuery.do:

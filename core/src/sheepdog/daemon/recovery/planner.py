@@ -9,6 +9,7 @@ from functools import partial
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import RingOf
@@ -40,6 +41,7 @@ class Planner:
     _causes: Causes
     _run: RunState
     _marker: StaleMarker | None
+    _catch_up: CatchUp | None
     _lister: Lister
     _missing: Missing
     _references: ReferenceChecker
@@ -72,10 +74,12 @@ class Planner:
             self._pace.give_head_start, self._clock.monotonic(), lambda: not cause.lifted or marker.blocks
         )
         await head_start()
-        await marker.check(cause.lifted)
+        await self.check_store(cause.lifted)
         await head_start()  # a node that has just joined knows only now that there are guests
         if causes.replaced():
             return True
+        if self._catch_up is not None:
+            await self._catch_up.prepare()
         causes.doubts_listed = causes.doubts
         was_clean = not causes.lacking and shared.progress.clean_epoch == state.epoch - 1
         others = await self._lister.others(*self._lister.sources(cause.old_ring, was_clean=was_clean))
@@ -109,6 +113,13 @@ class Planner:
         run.phase = RECOVERING
         logger.info("recovery for epoch %d: %s to recover", epoch, plural(run.total, "object"))
         return True
+
+    async def check_store(self, lifted: bool) -> None:
+        """Ends a standby that is due, and then runs ``StaleMarker.check``."""
+        if self._catch_up is not None:
+            await self._catch_up.finish()
+        if self._marker is not None:
+            await self._marker.check(lifted)
 
     async def _misplaced(self) -> set[ShardKey]:
         """The shards on the wrong disk. Without disk classes, a change of members alone makes none."""

@@ -20,6 +20,7 @@ These steps follow each change of the members, the disks or a replica count:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
@@ -31,7 +32,9 @@ from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery import peer_queries
 from sheepdog.daemon.recovery.allowance import Allowance, Allowances, Answered
 from sheepdog.daemon.recovery.batches import Batches
-from sheepdog.daemon.recovery.change_record import ChangeRecord
+from sheepdog.daemon.recovery.block_copier import BlockCopier
+from sheepdog.daemon.recovery.catch_up import CatchUp
+from sheepdog.daemon.recovery.change_record import ChangeRecord, Logs
 from sheepdog.daemon.recovery.completion import Completion
 from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.deferral import Deferral
@@ -43,7 +46,15 @@ from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.patching import Patcher
-from sheepdog.daemon.recovery.peer_queries import AllowanceQuery, Ask, BadBlocksQuery, BlocksQuery, RecordQuery
+from sheepdog.daemon.recovery.peer_queries import (
+    AllowanceQuery,
+    Ask,
+    BadBlocksQuery,
+    BlocksQuery,
+    ChangedBlocksQuery,
+    ChangesQuery,
+    RecordQuery,
+)
 from sheepdog.daemon.recovery.planner import Planner
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
@@ -65,13 +76,21 @@ from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import RequestError
+from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
 
 PARALLEL_PER_DISK = 4  # objects, each of which is fetched piece by piece
 PIECES_SPARE = 2  # pieces in flight, besides one for every second object; the others are being written
+
+
+async def _ring_or_none(ring_of: RingOf, epoch: int) -> Ring | None:
+    """For a node that joins, which must not wait for a silent member."""
+    try:
+        return await ring_of(epoch)
+    except TransportError:
+        return None
 
 
 class Recovery:
@@ -100,6 +119,7 @@ class Recovery:
         delay_s: float = 0.0,
         ask: Ask | None = None,
         inspect_all: InspectAll | None = None,
+        logs: Logs = tuple,
     ) -> None:
         """Builds the parts of recovery.
 
@@ -111,6 +131,7 @@ class Recovery:
         :param delay_s: the grace period of a member that leaves.
         :param ask: without it, this node uses neither summaries nor batches.
         :param inspect_all: without it, a resync does not verify the replicas against their checksums.
+        :param logs: as for ``ChangeRecord``.
         """
         self._state = state
         self._shards = shards
@@ -125,7 +146,7 @@ class Recovery:
         self.stale = index = StaleIndex(self._store)
         """The stale versions on this node."""
         reader = VersionReader(self._store, index) if shards is not None else None
-        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here())
+        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release)
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
         self.finder = finder = Finder(state, peers, executor, reader, shared, pace, shards, ring_of)
@@ -138,8 +159,9 @@ class Recovery:
             causes.wake,
         )  # fmt: skip
         self._lister = lister = Lister(
-            state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask
-        )
+            state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask,
+            shared.standby.is_wanted,
+        )  # fmt: skip
 
         # The parts that only a node with a store has.
         self.resyncer: Resyncer | None = None
@@ -149,7 +171,7 @@ class Recovery:
         self._record: ChangeRecord | None = None
         purger = None
         if shards is not None:
-            self._record = ChangeRecord(state, shards, divergent)
+            self._record = ChangeRecord(state, shards, shared, logs)
             if ask is not None:
                 self.batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask)
             purger = Purger(state, shards, placer, executor, index, finder, shared, references, self.batches)
@@ -167,14 +189,24 @@ class Recovery:
         # The phases of a recovery.
         marker, crowding = self._marker, Crowding(state, shared, placer, writer, index, executor, clock)
         self._deferral = deferral = Deferral(state, placer, clock, delay_s)
+        self.is_in_maintenance = deferral.is_in_maintenance
         self._passes = passes = Passes(missing, self.batches, marker, crowding, pace, parallel)
-        self._returning = returning = Returning(state, shared, marker, writer, executor, ring_of, ask)
+        own_ring = partial(_ring_or_none, ring_of)
+        self._copier = self._catch_up = catch_up = None
+        if shards is not None and marker is not None and ask is not None:
+            self._copier = BlockCopier(state, placer, writer, pace, executor, ask)
+            self._catch_up = catch_up = CatchUp(
+                state, shared, shards, marker, self._copier, missing, passes, own_ring, ask, executor, clock, spawn
+            )
+        self._returning = returning = Returning(state, shared, marker, catch_up, writer, executor, own_ring, ask)
         self._saved = saved = SavedProgress(state, shared, returning, marker, index, self._disks, executor, spawn)
         self._planner = planner = Planner(
-            state, shared, causes, run, marker, lister, missing, references, index, crowding, deferral, passes, pace,
-            finder.ring, self._store, executor, clock,
+            state, shared, causes, run, marker, catch_up, lister, missing, references, index, crowding, deferral,
+            passes, pace, finder.ring, self._store, executor, clock,
         )  # fmt: skip
-        fetch_loop = FetchLoop(state, shared, causes, run, missing, passes, deferral, purger, clock)
+        self._fetch_loop = fetch_loop = FetchLoop(
+            state, shared, causes, run, missing, passes, deferral, purger, catch_up, announce, clock
+        )
         self._completion = completion = Completion(
             state, shared, causes, run, saved, planner, missing, deferral, marker, purger, spawn, announce,
             self.volume_deleted,
@@ -234,6 +266,7 @@ class Recovery:
             self._marker.add((vid, after))
             self._record.copies_lowered()
             self._saved.save_soon()
+        self.shared.standby.copies_changed(vid, before)
         self.membership_changed(self._state.ring, False)
 
     def volume_deleted(self) -> None:
@@ -250,6 +283,12 @@ class Recovery:
         if not self._saved.started:
             self._saved.start()
         self.shared.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
+        if self._catch_up is not None and self._marker is not None and self._record is not None:
+            self._catch_up.recall()
+            is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
+            has_served = any(node.id == state.me.id for node in old_ring.storage) and self._marker.is_checked
+            if lifted and is_sick and has_served and not self.shared.standby:
+                self._catch_up.keep(state.epoch - 1, state.epoch - 1, self._record.unfinished())
         if self._marker is not None:
             self._marker.add(lifted=lifted)
             if self._marker.blocks:
@@ -280,6 +319,16 @@ class Recovery:
         return self._causes.lacking
 
     @property
+    def has_lost_disk(self) -> bool:
+        """See ``interfaces.Recovery``."""
+        return self._fetch_loop.has_lost_disk
+
+    @property
+    def is_filled(self) -> bool:
+        """See ``interfaces.Recovery``."""
+        return self._completion.is_filled
+
+    @property
     def divergent(self) -> bool:
         """Whether any object is marked for resync."""
         return bool(self.shared.divergent.oids)
@@ -304,6 +353,7 @@ class Recovery:
         self._run.active = False
         self.finder.forget_rings()
         self.stale.forget()
+        self.shared.standby.end()
         self.shared.divergent.forget()
         self.shared.divergent.turn(())
         self.shared.divergent.turn(())
@@ -356,6 +406,11 @@ class Recovery:
             assert self._salvage is not None, "asked of a sheep with a store"
             return await self._salvage.answer(query)
         assert self._record is not None and self.batches is not None, "asked of a sheep with a store"
+        if isinstance(query, ChangedBlocksQuery):
+            assert self._copier is not None, "asked of a sheep with a store"
+            return await self._copier.answer(query)
+        if isinstance(query, ChangesQuery):
+            return self._record.answer_blocks(query)
         return self._record.answer(query) if isinstance(query, RecordQuery) else await self.batches.answer(query)
 
     def tick(self) -> None:
@@ -374,6 +429,11 @@ class Recovery:
         placement = self._placer.placement(oid)
         key = ShardKey(oid, REPLICA if placement.identical else placement.index)
         return key in self.missing.todo or self.missing.under_way(key)
+
+    def _release(self, key: ShardKey, done: Callable[[int], None]) -> None:
+        """Marks a standby replica stale."""
+        work = partial(self.stale.retire, key, self.shared.notes.progress.standby)
+        self._writer.shards.run_each([key], lambda keys: keys and work(), lambda result, _: done(result))
 
     # ---- removals
 

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 import anyio
 
 from sheepdog.contracts.services import Executor
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
@@ -15,9 +17,9 @@ from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.unchanged import changed_in_absence
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError, StoreDeviceError, TransportError
+from sheepdog.errors import SheepdogError, StoreDeviceError
+from sheepdog.model.ids import is_data
 from sheepdog.model.node import Node
-from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +34,7 @@ class Returning:
         state: SheepState,
         shared: SharedState,
         marker: StaleMarker | None,
+        catch_up: CatchUp | None,
         shard_writer: ShardWriter,
         executor: Executor,
         ring_of: RingOf,
@@ -39,11 +42,12 @@ class Returning:
     ) -> None:
         """
         :param marker: ``None`` on a gateway.
-        :param ring_of: reads the log, since the state has no ring of its epoch before the join.
+        :param ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
         """
         self._state = state
         self._shared = shared
         self._marker = marker
+        self._catch_up = catch_up
         self._writer = shard_writer
         self._executor = executor
         self._ring_of = ring_of
@@ -61,22 +65,36 @@ class Returning:
         await self._retire(StaleMarker.retire_all, epoch)
 
     async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
-        if not joined and self._unchecked(epoch):
+        had_standby = bool(self._shared.notes.progress.standby)
+        if not joined and (had_standby or self._unchecked(epoch)):
             return  # the volume table is needed to tell what belonged here, and it comes with the join
-        state, changed = self._state, None
+        state, shared, missed = self._state, self._shared, None
         # A node that does not flush its writes may have lost any of them.
-        if self._ask and self._marker and state.thin and self._writer.shards.durable and not self._all_stale:
-            changed = await changed_in_absence(self._ask, self._shared, state.me, members, last=epoch, joined=joined)
-        if changed is None:
+        is_sound = self._marker and state.thin and self._writer.shards.durable and not (self._all_stale or had_standby)
+        if self._ask and is_sound:
+            missed = await changed_in_absence(self._ask, shared, state.me, members, last=epoch, joined=joined)
+        if missed is None:
             await self.retire_all(epoch)
             return
-        count = sum(bits.bit_count() for bits in changed.values())
+        count = sum(bits.bit_count() for bits in missed.changed.values())
         logger.info("objects that may have changed since epoch %d: %d", epoch, count)
-        await self._retire(lambda marker, valid: marker.retire_changed(changed, valid), epoch)
+
+        def is_kept(key: ShardKey) -> bool:
+            """Before the join, the replica counts are not known."""
+            is_replica = missed.standby and key.index == REPLICA
+            return is_replica and (shared.standby.can_hold(key.oid) if joined else is_data(key.oid))
+
+        async def retire(marker: StaleMarker, valid: int) -> None:
+            await marker.retire_changed(missed.changed, valid, is_kept)
+            if missed.standby and joined and self._catch_up is not None:
+                self._catch_up.keep(valid, missed.since, [*shared.notes.recall(), *shared.divergent.recent()])
+
+        await self._retire(retire, epoch)
 
     async def note_retired(self, epoch: int) -> None:
         noted = self._shared.notes.progress
-        if self.fresh and noted.ctime == self._state.ctime and (noted.retired != epoch or noted.lowered):
+        is_new = noted.retired != epoch or noted.lowered or noted.standby
+        if self.fresh and noted.ctime == self._state.ctime and is_new:
             noted.retired, noted.lowered = epoch, []
             await self._executor.run(self._shared.notes.save)
 
@@ -94,9 +112,11 @@ class Returning:
         self._marker.clear()
         epoch = await self._surely_valid(epoch)
         unchecked = self._unchecked(epoch)
-        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring(one)) is not None]
+        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
         while True:
             try:
+                if self._catch_up is not None:
+                    await self._catch_up.give_up()
                 await self._marker.retire_unchecked(rings)
                 return await retire(self._marker, epoch)
             except StoreDeviceError as error:
@@ -104,13 +124,6 @@ class Returning:
             except SheepdogError as error:
                 logger.warning("cannot mark objects stale, will retry: %s", error)
                 await anyio.sleep(RETRY_S)
-
-    async def _ring(self, epoch: int) -> Ring | None:
-        """The ring of an epoch in which this node took part. Its join does not wait for a silent member."""
-        try:
-            return await self._ring_of(epoch)
-        except TransportError:
-            return None
 
     async def _surely_valid(self, epoch: int) -> int:
         """``epoch``, or the last one that the live shards were checked against if this node has a new address.
@@ -120,6 +133,6 @@ class Returning:
         noted = self._shared.notes.progress
         if noted.ctime != self._state.ctime or not 0 < noted.retired < epoch:
             return epoch
-        ring = await self._ring(epoch)
+        ring = await self._ring_of(epoch)
         moved = ring is not None and all(node.id != self._state.me.id for node in ring.nodes)
         return noted.retired if moved else epoch

@@ -57,7 +57,7 @@ class Runner:
         """Checks the store if ``run`` is late, because the replaced recovery may be waiting for a gated shard."""
         await anyio.sleep(RETRY_S)
         while (cause := self._causes.pending) is not None and marker.blocks:
-            await self._try(partial(marker.check, cause.lifted))
+            await self._try(partial(self._planner.check_store, cause.lifted))
             await anyio.sleep(RETRY_S)
 
     async def _try(self, step: Callable[[], Awaitable[bool | None]]) -> bool:

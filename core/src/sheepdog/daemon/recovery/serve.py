@@ -40,8 +40,13 @@ class VersionServer:
         reader: VersionReader | None,
         shared: SharedState,
         busy: Callable[[], bool],
+        release: Callable[[ShardKey, Callable[[int], None]], None],
     ) -> None:
-        """:param busy: returns whether clients are active on this node."""
+        """
+        :param busy: returns whether clients are active on this node.
+        :param release: marks a standby replica stale, and calls back with the result.
+        """
+        self._release = release
         self._state = state
         self._shards = shards
         self._reader = reader
@@ -61,6 +66,14 @@ class VersionServer:
         if shards.is_gated(key):
             answer(Result.NETWORK_ERROR, None, b"")
             return
+        if key in self._shared.standby:
+            self._release(
+                key, lambda result: answer(result, None, b"") if result else self._serve(key, request, answer)
+            )
+        else:
+            self._serve(key, request, answer)
+
+    def _serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch
         offset, length = request.offset, request.data_length
         if request.flags & BLOCK_HASHES and key.index != REPLICA:

@@ -10,6 +10,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.notes import Notes, Progress
+from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError
 
@@ -44,6 +45,7 @@ class SharedState:
         """Grows whenever a shard that is being fetched may no longer belong here."""
         self.divergent = divergent
         self.staged = StagedShards()
+        self.standby = Standby(state)
         self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
         self._resynced_epoch = 0
 

@@ -83,6 +83,7 @@ class StaleMarker:
         self._checked: tuple[int, Ring] | None = None  # that count at the start of the last check, and its newest ring
         self._final: frozenset[ShardKey] = frozenset()  # tombstones that ``retire_all`` has left live
         self._final_epoch = 0  # the epoch of that call
+        state.observe(self._close_for_standby)
 
     def add(self, lowered: tuple[int, int] | None = None, *, lifted: bool = False) -> None:
         """Queues the current ring for a check.
@@ -101,6 +102,21 @@ class StaleMarker:
             self._shared.progress.lowered = _lowered(self._rings)
         if len(self._rings) > 1 or self._given_again():
             self._shards.gate = self._doubtful
+        self._close_for_standby()
+
+    def _close_for_standby(self) -> None:
+        if self._shared.standby.is_due:
+            self._shards.gate = self._doubtful
+
+    def update_gate(self) -> None:
+        """Opens the gate if only the standby, which has ended, kept it closed."""
+        if len(self._rings) <= 1 and not self._given_again():
+            self._shards.gate = None
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether the store has been checked against all rings so far."""
+        return not self._rings
 
     def missed(self, unchecked: Sequence[tuple[int, dict[int, int]]]) -> None:
         """Queues the epochs and lowered replica counts that were unchecked when the previous process ended."""
@@ -119,6 +135,8 @@ class StaleMarker:
 
     def _doubtful(self, key: ShardKey) -> bool:
         if key in self._final and not self._deleted(key):
+            return True
+        if self._shared.standby.is_due and key in self._shared.standby:
             return True
         # The newest ring says where requests go; only those before it matter here.
         return any(
@@ -149,6 +167,8 @@ class StaleMarker:
                         return
                     # If no node knows the epoch any more, the current ring stands in for it.
                     self._rings[at] = (epoch, known if known is not None else self._state.ring, lowered)
+            if self._shared.standby.is_due:
+                return  # ``catch_up`` comes first, in the recovery that is pending
             rings, causes = list(self._rings), self._causes
             sequence = [ring for _, ring, _ in rings if ring is not None]
             if not self._keeps_all(sequence):
@@ -165,6 +185,7 @@ class StaleMarker:
             self._checked = causes, sequence[-1]
             lifted = True
         self._shards.gate = None
+        self._close_for_standby()
 
     def _keeps_all(self, rings: Sequence[Ring]) -> bool:
         """Whether the rings alone show that all shards of the last check belong here in each of them."""
@@ -173,23 +194,35 @@ class StaleMarker:
             return False
         coded = any((state.copy_policy, *state.vdis.policies))
         for before, now in pairwise((self._checked[1], *rings)):
+            if not self._keeps_replicas(before, now):
+                return False
+            if before.places is now.places and now.vacancies.layout:
+                continue
             # An epoch with the same storage nodes may have changed the redundancy of a volume.
-            moved = None if before.places is now.places else moves(before, now, state.widths)
+            moved = None if before.places is now.places else moves(before.plain, now.plain, state.widths)
             if moved is None or any(
                 me in old and (me not in new or (coded and old.index(me) != new.index(me))) for old, new in moved
             ):
                 return False
         return True
 
+    def _keeps_replicas(self, before: Ring, now: Ring) -> bool:
+        """Whether no layout takes a replica from this node by beginning or ending."""
+        if not now.vacancies.layout:
+            return not before.vacancies.layout
+        was_vacant = self._state.me.id in before.vacancies.vacant
+        is_same = now.vacancies.layout == (before.vacancies.layout or before.storage)
+        return is_same and (was_vacant or self._state.me.id not in now.vacancies.vacant)
+
     def _last_valid(self, rings: Sequence[_Unchecked], *, same_epoch: bool) -> Callable[[ShardKey], int | None]:
         """A function that gives the last epoch in which a shard belonged here, or ``None`` if it does in all rings."""
         locators = [(epoch, self._placer.locator(ring, lowered)) for epoch, ring, lowered in rings if ring is not None]
         assert len(locators) == len(rings), "all rings are known"
-        handed = self.handed
+        handed, staged, standby = self.handed, self._shared.staged, self._shared.standby
 
         def last_valid(key: ShardKey) -> int | None:
             for epoch, locate in locators:
-                if locate(key.oid) != key.index and key not in self._shared.staged:
+                if locate(key.oid) != key.index and key not in staged and key not in standby:
                     if same_epoch or epoch == 1:
                         return epoch
                     add_to(handed.setdefault((epoch - 1, key.index), {}), bitmaps_of([key.oid]))
@@ -207,8 +240,15 @@ class StaleMarker:
             await self.retire(self._last_valid(rings, same_epoch=False))
             self.handed = {}
 
-    async def retire_changed(self, changed: Bitmaps, epoch: int) -> None:
-        """Marks the live shards of these objects stale under ``epoch``.
+    async def retire_keys(self, keys: list[ShardKey], epoch: int) -> None:
+        """Marks these shards stale under ``epoch``, if they are live. It does not flush that.
+
+        :raises SheepdogError: the work is not finished, and the caller must retry.
+        """
+        await self._in_queues(keys, partial(self._retire, dict.fromkeys(keys, epoch)))
+
+    async def retire_changed(self, changed: Bitmaps, epoch: int, kept: Callable[[ShardKey], bool]) -> None:
+        """Marks the live shards of these objects stale under ``epoch``, except the ``kept`` ones.
 
         :raises SheepdogError: the work is not finished, and the caller must retry.
         """
@@ -218,10 +258,10 @@ class StaleMarker:
         oids = all_oids(changed)
         while some := list(islice(oids, AT_ONCE)):
             keys = [ShardKey(oid, index) for oid in some for index in (REPLICA, *range(widest))]
+            keys = [key for key in keys if not kept(key)]
             live = await self._executor.run(partial(store.existing, keys))
-            due = dict.fromkeys((key for key in keys if key in live or self._shards.busy(key)), epoch)
-            if due:
-                await self._in_queues(list(due), partial(self._retire, due))
+            if due := [key for key in keys if key in live or self._shards.busy(key)]:
+                await self.retire_keys(due, epoch)
         await self._executor.run(store.sync_stale)
 
     async def retire_all(self, epoch: int) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
@@ -28,10 +29,23 @@ ANSWER_S = 5.0
 RETRY_S = 0.02
 
 
+class Missed(NamedTuple):
+    """What an absent node has missed.
+
+    :param changed: the objects of which its live shard may be outdated.
+    :param since: they have changed after this epoch.
+    :param standby: the cluster lets it catch up before it serves.
+    """
+
+    changed: Bitmaps
+    since: int
+    standby: bool
+
+
 async def changed_in_absence(
     ask: Ask, shared: SharedState, me: Node, members: Sequence[Node], *, last: int, joined: int
-) -> Bitmaps | None:
-    """The objects of which the live shard here may be outdated; ``None`` if that may be any.
+) -> Missed | None:
+    """What this node has missed; ``None`` if any of its shards may be outdated.
 
     :param members: of an epoch between ``last`` and now.
     :param last: the last epoch in which this node was a member.
@@ -62,7 +76,7 @@ async def changed_in_absence(
     changed = bitmaps_of([*shared.notes.recall(), *shared.divergent.recent()])  # only this node may have these writes
     for answer in answers.values():
         add_to(changed, answer["changed"])
-    return changed
+    return Missed(changed, since, all(answer.get("standby") for answer in answers.values()))
 
 
 async def changed_since(ask: Ask, state: SheepState, since: int) -> Bitmaps | None:

@@ -7,6 +7,9 @@ decides nothing. They are larger than a jumbo frame, so a path that passes only 
 
 from __future__ import annotations
 
+import os
+from collections.abc import Awaitable, Callable
+from struct import Struct
 from typing import NamedTuple
 
 import anyio
@@ -24,6 +27,7 @@ from sheepdog.wire.results import Result
 AGAIN_S = 0.5  # between the starts of two probes
 BACK_S = 2.0  # for the probes that a sheep sends on request
 PADDING = bytes(16 << 10)
+_ANSWER = Struct("<?3xQ")  # whether the cluster runs, which release 1.3 asks for, and the requests so far
 
 
 class Contact(NamedTuple):
@@ -41,7 +45,20 @@ class Contact(NamedTuple):
 class Probes:
     """Sends the probes of one sheep, and answers those of others."""
 
-    def __init__(self, state: SheepState, peers: PeerPool, dispatcher: Dispatcher) -> None:
+    def __init__(
+        self,
+        state: SheepState,
+        peers: PeerPool,
+        dispatcher: Dispatcher,
+        flush: Callable[[], Awaitable[str]] | None = None,
+        requests: Callable[[], int] = int,
+    ) -> None:
+        """
+        :param flush: flushes each disk, and returns the one that has taken longest.
+        :param requests: returns the number of requests that this sheep has served.
+        """
+        self._flush = flush
+        self._requests = requests
         self._state = state
         self._peers = peers
         dispatcher.path(PROBE, self._answer, force=True)
@@ -72,6 +89,18 @@ class Probes:
             tasks.cancel_scope.cancel()
         return answered
 
+    async def timed(self, node: NodeId, *, flush: bool) -> tuple[str, int]:
+        """One probe over the usual connection. Returns the node's slowest disk, and the requests that it has served.
+
+        :param flush: the node flushes its disks first. An older release does not.
+        :raises TransportError: no answer.
+        """
+        if node == self._state.me.id:
+            return await self._flush() if flush and self._flush else "", self._requests()
+        response = await self._peers.call(node, Request(PROBE, body=PADDING, variant=bytes([flush])))
+        _, requests = _ANSWER.unpack_from(response.variant.ljust(_ANSWER.size, b"\0"))
+        return os.fsdecode(bytes(response.body)), requests
+
     async def contact(self, node: NodeId) -> Contact | None:
         """Tests the path to the node in both directions. ``None``: it does not answer."""
         request = Request(PROBE_BACK, body=self._state.me.id.pack())
@@ -88,7 +117,18 @@ class Probes:
         return None
 
     def _answer(self, connection: ClientConnection, request: Request) -> None:
-        connection.reply(request, 0, bytes([self._state.status is OK]))  # release 1.3 asks whether the cluster runs
+        def reply(disk: str = "") -> None:
+            connection.reply(request, 0, _ANSWER.pack(self._state.status is OK, self._requests()), os.fsencode(disk))
+
+        async def reply_after(flush: Callable[[], Awaitable[str]]) -> None:
+            disk = await flush()
+            with self._peers.batcher:
+                reply(disk)
+
+        if self._flush is not None and request.variant and request.variant[0]:
+            self._peers.spawn(reply_after, self._flush)
+        else:
+            reply()
 
     async def _probe_back(self, request: Request) -> Response:
         if len(request.body) < NODE_ID_BYTES:

@@ -15,19 +15,22 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import anyio
 
 logger = logging.getLogger(__name__)
 
 PROBE_FILE = "alive.tmp"  # the next start removes one that a crash has left
+TIMED_FILE = "timed.tmp"
+POLL_S = 0.005
 LIMIT_S_MIN = 4.0  # busy disks need seconds for a flush
 LOOKS = 20  # checks within the limit
 
 
-def probe(directory: str) -> None:
+def probe(directory: str, name: str = PROBE_FILE) -> None:
     """Returns when the disk has responded. Errors are ignored, because other code detects them."""
-    path = os.path.join(directory, PROBE_FILE)
+    path = os.path.join(directory, name)
     with suppress(OSError):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o660)
         try:
@@ -54,6 +57,7 @@ class DiskWatch:
         self._working_s = working_s
         self._limit_s = max(limit_s, LIMIT_S_MIN)
         self._asked: set[str] = set()  # directories whose probe has not returned yet
+        self._timed: set[str] = set()  # the same for ``flush_all``
 
     async def run(self, leave: Callable[[str, Callable[[], Awaitable[None]]], None]) -> None:
         """Watches until cancelled.
@@ -65,7 +69,7 @@ class DiskWatch:
             await anyio.sleep(max(self._limit_s / LOOKS, self._limit_s / 4 - self._working_s()))
             if self._working_s() < self._limit_s / 4:
                 continue
-            self._ask()
+            self._ask(self._asked, PROBE_FILE)
             with anyio.move_on_after(self._limit_s * 3 / 4) as scope:
                 await self.answered()
             if not scope.cancelled_caught:
@@ -76,16 +80,30 @@ class DiskWatch:
             await self.answered()
             logger.warning("%s responds again", hanging)
 
-    def _ask(self) -> None:
-        for directory in self._directories():
-            if directory not in self._asked:
-                self._asked.add(directory)
-                # The probes need their own threads, because all worker threads may be waiting for the disk.
-                threading.Thread(target=self._probe, args=(directory,), name="sheepdog-probe", daemon=True).start()
+    def working_s(self) -> float:
+        """For how long the oldest job has been on a worker thread."""
+        return self._working_s()
 
-    def _probe(self, directory: str) -> None:
-        probe(directory)
-        self._asked.discard(directory)
+    async def flush_all(self) -> str:
+        """Probes each disk, or waits for the probe that it has. Returns the directory that has responded last."""
+        self._ask(self._timed, TIMED_FILE)
+        waiting, last = set(self._timed), ""
+        while waiting := waiting & self._timed:
+            last = max(waiting)  # a disk rather than the base directory, which may contain it
+            await anyio.sleep(POLL_S)
+        return last
+
+    def _ask(self, asked: set[str], name: str) -> None:
+        for directory in self._directories():
+            if directory not in asked:
+                asked.add(directory)
+                # The probes need their own threads, because all worker threads may be waiting for the disk.
+                work = partial(self._probe, asked, directory, name)
+                threading.Thread(target=work, name="sheepdog-probe", daemon=True).start()
+
+    def _probe(self, asked: set[str], directory: str, name: str) -> None:
+        probe(directory, name)
+        asked.discard(directory)
 
     async def answered(self) -> None:
         """Waits until every probe has returned."""

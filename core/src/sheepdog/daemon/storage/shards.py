@@ -85,6 +85,8 @@ class Shards:
         self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
         self.changed: set[int] = set()
         """The objects of which a change has begun. ``recovery.change_record`` empties this."""
+        self.written: list[tuple[int, int, int]] | None = None
+        """While it is a list, writes and discards go there in place of ``changed``, with their offset and length."""
         self._commits = GroupCommits(
             lambda: self.store, self._before_commit, self._failed, executor, batcher, clock, spawn
         )
@@ -226,7 +228,10 @@ class Shards:
         if len(data) > INLINE_BYTES_MAX or (self._lanes and key in self._lanes) or (self._direct and is_data(key[0])):
             return None
         write, store = self._write_copy, (key[1] == REPLICA and self._own) or self.store
-        self.changed.add(key[0])
+        if self.written is None:
+            self.changed.add(key[0])
+        else:
+            self.written.append((key[0], offset, len(data)))
         try:
             written = write is not None and key[1] == REPLICA and write(key, data, offset, look)
             if not (written or store.try_write(key, data, offset_bytes=offset)):
@@ -248,11 +253,12 @@ class Shards:
                 before_flush()
             store.write(key, data, offset_bytes=offset, durable=durable)
 
-        self._change(key, work, done)
+        self._change(key, work, done, (offset, len(data)))
 
     def write_unflushed(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """Makes a write for which ``try_write`` would have had to wait. It is not durable yet."""
-        self._change(key, partial(self.store.write, key, data, offset_bytes=offset, durable=False), done)
+        work = partial(self.store.write, key, data, offset_bytes=offset, durable=False)
+        self._change(key, work, done, (offset, len(data)))
 
     def _commit_change(self, key: ShardKey, done: Done, result: int, _: object) -> None:
         if result or not self.durable:
@@ -264,7 +270,7 @@ class Shards:
         """Zeroes a range of an existing shard, and frees its space."""
         if not self._gated(key, done):
             work = partial(self.store.discard, key, offset_bytes=offset, length_bytes=length, durable=False)
-            self._change(key, work, partial(self._commit_change, key, done))
+            self._change(key, work, partial(self._commit_change, key, done), (offset, length))
 
     def create(
         self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, *, only_new: bool = False
@@ -466,8 +472,12 @@ class Shards:
 
     # ---- inside
 
-    def _change(self, key: ShardKey, work: Work, done: Done) -> None:
-        self.changed.add(key[0])
+    def _change(self, key: ShardKey, work: Work, done: Done, span: tuple[int, int] | None = None) -> None:
+        """:param span: the offset and the length of all that it changes."""
+        if self.written is None or span is None:
+            self.changed.add(key[0])
+        else:
+            self.written.append((key[0], *span))
         lane = self._lanes.get(key)
         if lane is not None:
             lane.append(lambda: self._start_change(key, work, done))

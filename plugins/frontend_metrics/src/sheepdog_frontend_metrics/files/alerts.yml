@@ -139,6 +139,12 @@ groups:
         annotations:
           summary: A host of {{ $labels.job }} is down, and its data is not being rebuilt yet
           description: '"dog cluster health" names it, and says how long its maintenance or grace period lasts.'
+      - alert: SheepdogHostSick
+        expr: max by (job) (sheepdog_problems{about="sick"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A host of {{ $labels.job }} has stepped aside, and objects have one replica less
+          description: '"dog cluster health" names the host, and its slow disk or network.'
       - alert: SheepdogObjectsMissing
         expr: max by (job) (sheepdog_problems{about="missing"}) > 0
         for: 1m

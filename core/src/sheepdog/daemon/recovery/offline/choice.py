@@ -21,7 +21,7 @@ from sheepdog.daemon.recovery.offline.ages import Ages, Source
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound
-from sheepdog.model.ids import vid_of
+from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.model.vdi_state import VdiState
@@ -99,6 +99,10 @@ class Chooser:
             return 0
         if version.stale is not None:  # one that became stale within the node's last epoch has missed a part of it
             return min(version.stale, source.node.epoch - 1, source.valid_through)
+        if source.progress.standby and is_data(key.oid) and key.index == REPLICA:
+            ring = self._ages.ring(source.progress.retired)
+            if ring is None or placement is None or not _belongs(source, key, placement, ring, {}):
+                return min(source.progress.standby, source.valid_through)  # it may be on standby
         if source.node.host is not None and source.progress.retired:
             # The node stopped before it marked stale the shards that these epochs exclude.
             for epoch, lowered in source.progress.unchecked(source.node.epoch + 1):

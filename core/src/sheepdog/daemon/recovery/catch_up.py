@@ -1,0 +1,267 @@
+"""Brings the standby replicas of this node up to date, block by block, while no guest waits for them.
+
+In each *round*, the node asks all serving nodes which blocks have changed (``block_record``), and copies those. A
+replica that has changed as a whole is marked stale and fetched again, which transfers its differences. The rounds get
+shorter, and continue until the layout ends. In that epoch, requests for the standby replicas wait for one last round.
+
+Every change reaches nodes in two zones, so the records of one zone may be missing. With more, or after a restart, the
+node marks all its standby replicas stale.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import anyio
+
+from sheepdog.contracts.services import Clock, Executor
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.recovery.block_copier import BlockCopier
+from sheepdog.daemon.recovery.block_record import WHOLE, Changes, add_changes
+from sheepdog.daemon.recovery.change_sources import ChangeSources
+from sheepdog.daemon.recovery.fetch import RingOf
+from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.passes import Passes
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask
+from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.standby import NOWHERE
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.errors import SheepdogError
+
+logger = logging.getLogger(__name__)
+
+PAUSE_S = 0.1  # between two rounds
+RETRY_S = 1.0
+SHORT_S = 0.25  # after a round as short as this, the node is ready to serve
+ROUNDS_MAX = 8  # or after so many, if guests write faster than it copies
+BATCH_BLOCKS = 256  # that are copied at once
+LAST_BLOCKS_MAX = 4096  # that requests wait for; with more, replicas are marked stale, and fetched when they are needed
+PARALLEL = 2  # fetches of whole replicas
+
+
+@dataclass(eq=False, repr=False)
+class CatchUp:
+    """Begins, maintains and ends the ``Standby`` of one node.
+
+    :param _ring_of: returns ``None`` if the epoch is unknown, and raises nothing.
+    """
+
+    _state: SheepState
+    _shared: SharedState
+    _shards: Shards
+    _marker: StaleMarker
+    _copier: BlockCopier
+    _missing: Missing
+    _passes: Passes
+    _ring_of: RingOf
+    _ask: Ask
+    _executor: Executor
+    _clock: Clock
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
+        self._standby = self._shared.standby
+        self._sources: ChangeSources | None = None
+        self._behind: Changes = {}  # the changes that have been asked for, and are not applied yet
+        self._working = anyio.Lock(fast_acquire=True)
+        self._following = False
+        self._rounds_left = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a last round would be short, or as short as it can get."""
+        return not self._standby or not self._rounds_left
+
+    # ---- the beginning
+
+    def keep(self, valid: int, since: int, recent: Iterable[int]) -> None:
+        """Puts all replicas on standby, on a node that has returned or is sick. The caller saves the progress.
+
+        :param valid: the last epoch in which the node has served them.
+        :param since: the records have to cover the epochs after this one.
+        :param recent: the objects in which they may have changes that no other node has.
+        """
+        self._begin(valid, since)
+        self._standby.begin(NOWHERE)
+        self._behind = dict.fromkeys(recent, WHOLE)
+
+    def _begin(self, valid: int, since: int) -> None:
+        self._shared.notes.progress.standby = valid
+        self._sources, self._behind = ChangeSources(self._state, self._ask, since), {}
+        self._rounds_left = ROUNDS_MAX
+
+    async def begin(self) -> bool:
+        """Makes sure that the changes of replicas which are fetched from now on are followed. False means retry."""
+        async with self._working:
+            state, standby = self._state, self._standby
+            if not standby and state.ring.vacancies.layout:
+                ring, sources = state.ring, ChangeSources(state, self._ask, 0)
+                if not await sources.pull(lambda _: None) or ring is not state.ring or not state.serving:
+                    return False
+                self._begin(state.epoch - 1, 0)
+                self._sources = sources
+                standby.begin(ring)
+                await self._shared.save(self._executor)
+            self._follow_soon()
+            return bool(standby) and not standby.is_due
+
+    def recall(self) -> None:
+        """Takes over what an earlier process has left on standby."""
+        if self._shared.notes.progress.standby and not self._standby:
+            self._sources = None
+            self._standby.begin(NOWHERE)
+            self._standby.lose()
+
+    # ---- rounds
+
+    async def prepare(self) -> None:
+        """Marks the replicas stale that have changed as a whole, so that recovery lists them, and starts the rounds."""
+        if self._may_follow():
+            async with self._working:
+                if self._may_follow() and await self._pull():
+                    await self._apply([oid for oid, blocks in self._behind.items() if blocks == WHOLE])
+            self._follow_soon()
+
+    def _may_follow(self) -> bool:
+        state = self._state
+        return bool(self._standby) and not self._standby.is_due and state.me.id not in state.ring.vacancies.sick
+
+    def _follow_soon(self) -> None:
+        if self._may_follow() and not self._following:
+            self._following = True
+            self._spawn(self._follow)
+
+    async def _follow(self) -> None:
+        try:
+            while self._may_follow():
+                try:
+                    await self._round()
+                except SheepdogError as error:
+                    logger.info("catching up will be retried: %s", error)
+                    self._rounds_left = max(self._rounds_left - 1, 0)  # the last round can do without the blocks
+                    await anyio.sleep(RETRY_S)
+                await anyio.sleep(PAUSE_S)
+        finally:
+            self._following = False
+
+    async def _round(self) -> None:
+        began_s = self._clock.monotonic()
+        async with self._working:
+            if not self._may_follow() or not await self._pull():
+                self._rounds_left = 0  # more rounds are of no use
+                return
+            missing = await self._apply(list(self._behind))
+        wanted = (key for key in missing if key not in self._missing.todo and self._standby.takes(key.oid))
+
+        async def fetch() -> None:
+            for key in wanted:
+                await self._missing.bring(key)
+
+        async with anyio.create_task_group() as tasks:
+            for _ in range(PARALLEL):
+                tasks.start_soon(fetch)
+        is_short = self._clock.monotonic() - began_s < SHORT_S
+        self._rounds_left = 0 if is_short else max(self._rounds_left - 1, 0)
+
+    async def _pull(self) -> bool:
+        """Adds the new changes to ``_behind``. False if too many records are missing."""
+        return self._sources is not None and await self._sources.pull(partial(add_changes, self._behind))
+
+    async def _apply(self, oids: Sequence[int], *, last: bool = False) -> list[ShardKey]:
+        """Applies the changes of these objects. Returns those that the node lacks now, and has not lacked before.
+
+        :param last: nothing is left for another round.
+        """
+        missing: list[ShardKey] = []
+        behind, shards, standby = self._behind, self._shards, self._standby
+        blocks_left = LAST_BLOCKS_MAX
+        for batch in _batches(oids, behind):
+            if not last and not self._may_follow():
+                break
+            keys = [key for oid in batch if (key := ShardKey(oid)) in standby]
+            # A fetch that is under way may have read the replica before the change.
+            busy = {key for key in keys if shards.busy(key) or (not last and self._is_being_fetched(key))}
+            here = await self._executor.run(partial(shards.store.existing, keys))
+            here, later = (here | busy, set()) if last else (here - busy, busy)
+            patches = {key: behind[key.oid] for key in keys if key in here and behind[key.oid] != WHOLE}
+            blocks_left -= sum(blocks.bit_count() for blocks in patches.values()) if last else 0
+            patched = await self._copier.copy(patches, urgent=last) if blocks_left >= 0 else set()
+            if outdated := [key for key in keys if key in here and key not in patched]:
+                await self._marker.retire_keys(outdated, self._shared.notes.progress.standby)
+            done = [key for key in keys if key not in later and key not in patched]
+            missing += (key for key in done if key in here or behind[key.oid] == WHOLE)
+            for oid in batch:
+                if ShardKey(oid) not in later:
+                    del behind[oid]
+        return missing
+
+    def _is_being_fetched(self, key: ShardKey) -> bool:
+        return key in self._passes.current or self._missing.under_way(key)
+
+    # ---- the end
+
+    async def finish(self) -> None:
+        """Ends a standby that is due. Its replicas are then stale, or have all writes of the epochs before this one.
+
+        :raises SheepdogError: the work is not finished, and the caller must retry.
+        """
+        if not self._standby.is_due:
+            return
+        async with self._working:
+            state, standby = self._state, self._standby
+            if not standby.is_due:
+                return
+            stores = any(node.id == state.me.id for node in state.ring.storage)
+            if stores and not standby.is_lost and await self._pull():
+                await self._apply(list(self._behind), last=True)
+            else:
+                standby.lose()
+            await self._end()
+
+    async def give_up(self) -> None:
+        """Marks all standby replicas stale, on a node that is no member.
+
+        :raises SheepdogError: as ``finish``.
+        """
+        async with self._working:
+            self.recall()
+            if self._standby:
+                self._standby.lose()
+                await self._end()
+
+    async def _end(self) -> None:
+        standby, progress = self._standby, self._shared.notes.progress
+        if standby.is_lost:
+            if self._sources is None:  # an earlier process has begun the standby
+                if (ring := await self._ring_of(progress.retired)) is not None:
+                    standby.begin(ring)
+                else:  # replicas that it has served may then get too old an epoch
+                    progress.lossy = max(progress.lossy, self._state.epoch)
+            logger.info("the standby replicas may have missed any write, and are compared with the others")
+            await self._marker.retire(lambda key: progress.standby if key in standby else None)
+        else:
+            await self._executor.run(self._shards.store.sync_stale)
+        progress.standby = 0
+        await self._shared.save(self._executor)
+        standby.end()
+        self._sources, self._behind = None, {}
+        self._marker.update_gate()
+
+
+def _batches(oids: Sequence[int], changes: Changes) -> Iterator[list[int]]:
+    """Divides the objects so that each batch has about ``BATCH_BLOCKS`` changed blocks."""
+    batch, count = list[int](), 0
+    for oid in oids:
+        batch.append(oid)
+        count += max(changes[oid], 0).bit_count()
+        if count >= BATCH_BLOCKS or len(batch) == SHARDS_MAX:
+            yield batch
+            batch, count = [], 0
+    if batch:
+        yield batch

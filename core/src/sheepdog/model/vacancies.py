@@ -1,0 +1,73 @@
+"""What an epoch records about the nodes that are absent, sick, or still catching up (docs/internals/recovery.md).
+
+While an epoch has a *layout*, replicated data objects stay where that earlier ring has put them, minus the *vacant*
+nodes. So no write waits for a transfer. Meanwhile the members copy what the epoch's own ring gives them, and then one
+more epoch drops the layout. Other objects follow the members at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from sheepdog.model.node import Node, NodeId
+
+REPLICAS_MIN = 2  # of an object that has as many, so many always serve
+LAYOUT_NODES_MAX = 64  # a layout must fit into a node's greeting, beside the members
+
+
+@dataclass(frozen=True, slots=True)
+class Vacancies:
+    """
+    :param layout: the storage nodes of the last epoch without a layout; empty in an ordinary epoch.
+    :param vacant: those of them that keep their positions, but do not serve. They are all in one zone.
+    :param sick: the nodes that get no positions in the epoch's own ring, even if they are members.
+    """
+
+    layout: tuple[Node, ...] = ()
+    vacant: frozenset[NodeId] = frozenset()
+    sick: frozenset[NodeId] = frozenset()
+
+    def __bool__(self) -> bool:
+        return bool(self.layout or self.sick)
+
+    @property
+    def serving(self) -> tuple[Node, ...]:
+        """The nodes of the layout that serve replicas."""
+        return tuple(node for node in self.layout if node.id not in self.vacant)
+
+    def is_idle(self, node: NodeId) -> bool:
+        """Whether there is a layout, and the node serves nothing under it."""
+        return bool(self.layout) and all(one.id != node for one in self.serving)
+
+    def following(self, before: Sequence[Node], now: Sequence[Node], sick: frozenset[NodeId]) -> Vacancies:
+        """The vacancies of the next epoch, which has the storage nodes ``now`` and these sick ones.
+
+        The layout ends when a second zone fails, or when too few zones are left.
+
+        :param before: the storage nodes of this epoch.
+        """
+        layout, present = self.layout or tuple(before), {node.id for node in now}
+        vacant = self.vacant.union(node.id for node in layout if node.id not in present)
+        failed = {node.zone for node in layout if node.id in vacant}
+        healthy = {node.zone for node in layout} - failed
+        is_possible = len(failed) <= 1 and len(healthy) >= REPLICAS_MIN and len(layout) <= LAYOUT_NODES_MAX
+        has_newcomer = bool(present.difference(node.id for node in layout) or vacant & present)
+        has_spare = len(layout) > REPLICAS_MIN + 1  # otherwise nothing would move when a node leaves
+        if is_possible and (has_newcomer or vacant & sick or (sick and self.layout) or (vacant and has_spare)):
+            return Vacancies(layout, vacant, sick)
+        return Vacancies(sick=sick)
+
+    def pack(self) -> list[list[bytes]]:
+        """For CBOR."""
+        return [[one.pack() for one in some] for some in (self.layout, sorted(self.vacant), sorted(self.sick))]
+
+    @classmethod
+    def unpack(cls, packed: Any) -> Vacancies:  # Any: what CBOR carries
+        """:raises ProtocolError: a node is malformed. Other damage raises ``TypeError`` or ``ValueError``."""
+        layout, vacant, sick = packed
+        return cls(tuple(map(Node.unpack, layout)), *(frozenset(map(NodeId.unpack, ids)) for ids in (vacant, sick)))
+
+
+NO_VACANCIES = Vacancies()

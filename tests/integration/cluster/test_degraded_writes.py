@@ -1,0 +1,57 @@
+"""``dog cluster degraded-writes`` and ``sick-hosts`` on a cluster as ``sheep init`` makes it."""
+
+import json
+
+import pytest
+from scenes import MiB, write
+
+from sheepdog.testing.processes.cluster import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def cluster(start_cluster):
+    cluster = start_cluster(3, setup="init", thin=True, redundancy="3")
+    cluster.format()
+    cluster.dog("vdi", "create", "disk", "1G")
+    write(cluster, "disk", 0, b"x" * 8 * MiB)
+    return cluster
+
+
+def say(cluster, *words):
+    return cluster.dog("cluster", *words, check=False).stdout.decode()
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        ("degraded-writes maybe", 64, "'on' or 'off'"),
+        ("sick-hosts --serve 127.0.0.9", 64, "no host '127.0.0.9'"),
+        ("sick-hosts --aside NODE", 1, "only after 'dog cluster degraded-writes on'"),
+    ],
+)
+def test_refusals(cluster, words, code, message):
+    """Bad input is named, with its exit code."""
+    assert say(cluster, "degraded-writes", "off") == "Degraded writes are off.\n"
+
+    done = cluster.dog("cluster", *words.replace("NODE", cluster.address(2)).split(), check=False)
+
+    assert done.returncode == code and message in done.stderr.decode()
+
+
+def test_a_host_steps_aside_and_returns(cluster):
+    """It gets the writes that it has missed."""
+    node = cluster.address(2)
+    assert say(cluster, "degraded-writes", "ON") == "Degraded writes are on.\n"
+
+    assert say(cluster, "sick-hosts", "--aside", node) == f"Sick hosts step aside.\n{node} stays aside.\n"
+    wait_until(lambda: f"{node} has stepped aside" in say(cluster, "health"), "the host to step aside")
+    write(cluster, "disk", 4 * MiB - 4096, b"y" * 8192)
+    assert json.loads(say(cluster, "sick-hosts", "--auto", node, "--json")) == {"on": True, "overrides": {}}
+    wait_until(lambda: cluster.dog("cluster", "health", check=False).returncode == 0, "a healthy cluster")
+
+    assert b"fixed" not in cluster.dog("vdi", "check", "disk").stdout
+    cluster.stop(1)
+    content = cluster.dog("vdi", "read", "disk", str(4 * MiB - 8192), "16384").stdout
+    assert content == b"x" * 4096 + b"y" * 8192 + b"x" * 4096

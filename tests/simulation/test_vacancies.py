@@ -1,0 +1,385 @@
+"""With degraded writes, a host that is away keeps its place, and catches up by block while no guest waits for it."""
+
+import random
+from collections import Counter
+
+import pytest
+import trio
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import resync_scheduler
+from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
+from sheepdog.daemon.recovery import block_record
+from sheepdog.daemon.recovery.block_copier import BlockCopier
+from sheepdog.daemon.recovery.catch_up import CatchUp
+from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.model.ids import data_oid, index_of, is_data
+from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, ON, SICK_HOSTS, Change
+from sheepdog.testing.kits.store_tools import get
+from sheepdog.wire.header import Request
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
+from sheepdog.wire.payloads import VdiStateRequest
+from sheepdog_store_packs import commits
+
+from .cases import seeds
+from .guests import BLOCK, Guest, MiB
+from .managing import api
+from .operations import run
+from .outages import Scene
+from .test_local_store import machines  # noqa: F401  a fixture
+
+OBJECTS, BLOCKS = 12, 32
+FIRST = MiB - BLOCKS * BLOCK  # the last blocks of an object have the largest bitmaps
+GRACE_S = 60
+
+
+class Disk:
+    """A volume with a guest on host 0, and what it should contain."""
+
+    def __init__(self, simulation, stores):
+        self.simulation, self.stores, self.random = simulation, stores, random.Random(simulation.random.random())
+        self.content, self.writing, self.writes = {}, False, 0
+
+    async def make(self, hosts, copies):
+        await self.simulation.start(hosts)
+        await self.simulation.format(copies=copies, shift=20)
+        await self.set(DEGRADED_WRITES, b"", ON)
+        self.copies, self.vid = copies, (await api(self.simulation, 0).create_volume("disk", OBJECTS * MiB)).vid
+        self.guest = await Guest.open(self.simulation.nodes[0])
+        for index in range(OBJECTS):
+            await self.write(index, 0, BLOCKS)
+        await trio.sleep(3 * PERIOD_S)  # no node counts these writes as recent any more
+        return self
+
+    @property
+    def state(self):
+        return self.simulation.running()[0].sheep.state
+
+    async def set(self, subject, name, text):
+        await self.simulation.running()[0].sheep.control.settings.change([Change(subject, name, text)])
+
+    async def write(self, index, first, count=1):
+        data = self.random.randbytes(count * BLOCK)
+        await self.guest.write(index * MiB + FIRST + first * BLOCK, data)
+        self.content |= {(index, first + at): data[at * BLOCK :][:BLOCK] for at in range(count)}
+        self.writes += 1
+
+    async def write_all(self):
+        for index in range(OBJECTS):
+            await self.write(index, self.random.randrange(BLOCKS))
+
+    async def keep_writing(self, pause_s=0.01):
+        self.writing = True
+        while self.writing:
+            await self.write(self.random.randrange(OBJECTS), self.random.randrange(BLOCKS))
+            await trio.sleep(pause_s)
+
+    async def has_layout(self, wanted=True):
+        await self.simulation.until(lambda: bool(self.state.ring.vacancies.layout) == wanted, "the layout", 2 * GRACE_S)
+
+    async def check(self):
+        """The cluster becomes healthy, and every replica has all writes."""
+        self.writing = False
+        await self.has_layout(False)
+        await self.simulation.settled()
+        await trio.sleep(3)
+        census = (await api(self.simulation, self.simulation.running()[0].number).census()).objects
+        assert not census.unreadable and not census.misplaced
+        assert not census.degraded or self.state.ring.zones < self.copies
+        for index in range(OBJECTS):
+            wanted = b"".join(self.content[index, block] for block in range(BLOCKS))
+            key = ShardKey(data_oid(self.vid, index))
+            stores = [store for node in self.simulation.running() if (store := self.stores[node.number]).exists(key)]
+            assert [get(store, key, MiB)[FIRST:] == wanted for store in stores] == [True] * len(stores), index
+            assert len(stores) == min(self.copies, self.state.ring.zones)
+
+    async def read(self, node):
+        guest = await Guest.open(node)
+        for (index, block), data in self.content.items():
+            assert await guest.read(index * MiB + FIRST + block * BLOCK) == data, (index, block)
+        await guest.volume.aclose()
+
+
+@pytest.fixture
+def on_disk(machines, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(resync_scheduler, "LONG_PERIOD_S", PERIOD_S)
+
+    def start(scenario, hosts=4, copies=3, seed=1):
+        async def made(simulation):
+            await scenario(simulation, await Disk(simulation, machines.stores).make(hosts, copies))
+
+        run(made, seed, setup="init", recovery_delay_s=GRACE_S)
+
+    return start
+
+
+@pytest.fixture
+def moved(monkeypatch):
+    """Counts the copied ``blocks``, the ``fetched`` data objects, and those that a request has ``awaited``."""
+    counts, copy, fetch, urgent = Counter(), BlockCopier.copy, Missing._fetch, Missing.fetch
+
+    async def count_blocks(copier, blocks, **options):
+        counts["blocks"] += sum(bits.bit_count() for bits in blocks.values())
+        return await copy(copier, blocks, **options)
+
+    async def count_fetch(missing, key):
+        counts["fetched"] += is_data(key.oid)
+        return await fetch(missing, key)
+
+    def count_urgent(missing, oid, index, done):
+        counts["awaited"] += is_data(oid)
+        urgent(missing, oid, index, done)
+
+    monkeypatch.setattr(BlockCopier, "copy", count_blocks)
+    monkeypatch.setattr(Missing, "_fetch", count_fetch)
+    monkeypatch.setattr(Missing, "fetch", count_urgent)
+    return counts
+
+
+@pytest.fixture
+def held(monkeypatch):
+    """No node is ready for the end of a layout while this list has an entry."""
+    holding, is_ready = [True], CatchUp.is_ready
+    monkeypatch.setattr(CatchUp, "is_ready", property(lambda self: not holding and is_ready.fget(self)))
+    return holding
+
+
+@pytest.mark.parametrize("hosts", [3, 4])
+def test_a_reboot_moves_only_the_written_blocks(on_disk, moved, hosts, monkeypatch):
+    """No object is fetched, and health reports the absence meanwhile."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)  # a crash makes a node compare the objects of its last writes too
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await simulation.until(lambda: len(disk.state.members) < hosts, "the next epoch")
+        await trio.sleep(1)
+        moved.clear()
+        await disk.write_all()
+        problems = {one.about for one in (await api(simulation, 0).health()).problems if one.severity}
+        assert problems == ({"absent"} if hosts == 4 else {"copies"})
+        assert (await api(simulation, 0).census()).objects.degraded >= OBJECTS // 2
+
+        await simulation.restart(2)
+        await disk.has_layout()
+        await disk.check()
+
+        assert 0 < moved["blocks"] <= OBJECTS and not moved["fetched"]
+
+    on_disk(scenario, hosts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["reboot", "rebuild", "join", "aside"])
+@pytest.mark.parametrize("copies", [3, 2])
+def test_a_guest_writes_throughout(on_disk, moved, event, copies):
+    """With three replicas, no write waits for the transfer of an object."""
+
+    async def scenario(simulation, disk):
+        simulation.nursery.start_soon(disk.keep_writing, 0.05)
+        await trio.sleep(1)
+        name = simulation.nodes[2].node.id.text.encode()
+        if event == "join":
+            await simulation.start(1)
+        elif event == "aside":
+            await disk.set(SICK_HOSTS, name, ASIDE)
+            await disk.has_layout()
+            await trio.sleep(3)
+            await disk.set(SICK_HOSTS, name, None)
+        else:
+            await simulation.kill(2)
+            await disk.has_layout()
+            await trio.sleep(3)
+            await (simulation.restart(2) if event == "reboot" else api(simulation, 0).end_maintenance(name.decode()))
+        await disk.has_layout(False)
+        await trio.sleep(1)
+
+        await disk.check()
+        assert copies == 2 or not moved["awaited"]
+
+    on_disk(scenario, copies=copies)
+
+
+def second_failures():
+    stages = ("away", "catching up", "rebuilding", "joining", "aside")
+    failures = ("another host", "the same host", "all hosts")
+    return [
+        (stage, failure) for stage in stages for failure in failures if (stage, failure) != ("away", "the same host")
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds("1-1"))
+@pytest.mark.parametrize(("stage", "failure"), second_failures())
+def test_a_second_failure(on_disk, held, stage, failure, seed):
+    """It ends the layout at once. No node serves a standby replica that lacks a write."""
+
+    async def scenario(simulation, disk):
+        standby, name = 2, simulation.nodes[2].node.id.text.encode()
+        if stage == "joining":
+            await simulation.start(1)
+            standby = 4
+        elif stage == "aside":
+            await disk.set(SICK_HOSTS, name, ASIDE)
+        else:
+            await simulation.kill(2)
+        await disk.has_layout()
+        await disk.write_all()
+        if stage == "catching up":
+            await simulation.restart(2)
+        elif stage == "rebuilding":
+            await api(simulation, 0).end_maintenance(name.decode())
+            standby = 3
+        await trio.sleep(5)
+        await disk.write_all()  # the nodes have no time to copy these
+
+        if failure == "all hosts":
+            running = [node.number for node in simulation.running()]
+            await Scene(simulation).crash()
+            await Scene(simulation).start(*running)
+            disk.guest = await Guest.open(simulation.nodes[0])
+        else:
+            await simulation.kill(victim := 1 if failure == "another host" else standby)
+            if (stage, victim) == ("joining", 1):
+                await simulation.until(lambda: disk.state.ring.vacancies.vacant, "the first failure")
+            elif victim == 1:
+                with trio.fail_after(15):
+                    await disk.has_layout(False)
+            else:
+                await trio.sleep(10)
+                await simulation.restart(victim)
+                await trio.sleep(5)
+        for node in simulation.running():
+            await disk.read(node)
+        await disk.write_all()
+
+        held.clear()
+        await disk.set(SICK_HOSTS, name, None)
+        await disk.check()
+
+    on_disk(scenario, seed=seed)
+
+
+def test_standby_replicas_outlast_one_source(on_disk, held):
+    """A host fails at the end of a rebuild. The records of the others suffice, so nothing is compared again."""
+
+    async def scenario(simulation, disk):
+        served = set(disk.stores[3].keys())
+        await simulation.kill(2)
+        await disk.has_layout()
+        await api(simulation, 0).end_maintenance(simulation.nodes[2].node.id.text)
+        await trio.sleep(5)
+        filled = {key for key in set(disk.stores[3].keys()) - served if is_data(key.oid)}
+        await disk.write(index_of(min(filled).oid), 0)
+
+        await simulation.kill(1)
+        await disk.has_layout(False)
+        await trio.sleep(0.2)
+
+        assert len(filled) > 1 and all(map(disk.stores[3].exists, filled))
+        assert len(filled.intersection(key for key, _ in disk.stores[3].stale_keys())) <= 1  # written just before
+        await disk.check()
+
+    on_disk(scenario)
+
+
+def test_a_standby_replica_is_no_source(on_disk, held):
+    """Only the standby host is left of an object's hosts. Its replica lacks a write, so the read fails."""
+
+    async def scenario(simulation, disk):
+        await disk.set(SICK_HOSTS, simulation.nodes[0].node.id.text.encode(), ASIDE)
+        await disk.has_layout()
+        await disk.write_all()
+
+        await Scene(simulation).crash()
+        await Scene(simulation).start(0)
+        await simulation.client("admin").succeed(Request(Op.FORCE_RECOVER, proto=SHEEP_PROTO_VER, data_length=MiB))
+        await trio.sleep(5)
+
+        assert not [key for key in list(disk.stores[0].keys()) if is_data(key.oid)]
+        await Scene(simulation).start(1, 2)
+        held.clear()
+        await disk.set(SICK_HOSTS, simulation.nodes[0].node.id.text.encode(), None)
+        await disk.check()
+
+    on_disk(scenario, hosts=3)
+
+
+def test_a_full_record_falls_back_to_comparing(on_disk, moved, monkeypatch):
+    """The host gets the writes that the record has dropped."""
+    monkeypatch.setattr(block_record, "OBJECTS_MAX", 4)
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await disk.has_layout()
+        await disk.write_all()
+
+        await simulation.restart(2)
+        await disk.check()
+
+        assert moved["fetched"]
+
+    on_disk(scenario)
+
+
+def test_snapshots_and_discards_during_the_absence(on_disk):
+    """The host gets the new objects, and loses the removed ones."""
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await disk.has_layout()
+        await disk.guest.zero(0, MiB)
+        await disk.guest.zero(MiB + FIRST + BLOCK, 4 * BLOCK)
+        await api(simulation, 0).take_snapshot("disk", "first")
+        for index in range(OBJECTS):
+            await disk.write(index, 0)
+        disk.content |= dict.fromkeys(
+            [*((0, at) for at in range(1, BLOCKS)), *((1, at) for at in range(1, 5))], bytes(BLOCK)
+        )
+        disk.vid = (await api(simulation, 0).get_volume("disk")).vid
+
+        await simulation.restart(2)
+        await disk.check()
+
+        await simulation.kill(0)
+        await disk.read(simulation.nodes[2])
+
+    on_disk(scenario)
+
+
+def test_switching_it_off_ends_the_layout(on_disk):
+    """Written objects get their full redundancy again."""
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await disk.has_layout()
+
+        await disk.set(DEGRADED_WRITES, b"", None)
+
+        with trio.fail_after(2):
+            await disk.has_layout(False)
+        await disk.write_all()
+        assert (await api(simulation, 0).census()).objects.degraded <= 1  # the inode was not written
+
+    on_disk(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copies", [2, 4])
+def test_another_replica_count_during_a_catch_up(on_disk, held, copies):
+    """Every replica of the new count has all writes."""
+
+    async def scenario(simulation, disk):
+        await simulation.start(1)
+        await trio.sleep(5)
+        await disk.write_all()
+
+        variant = VdiStateRequest(new_vid=disk.vid, copies=copies).pack()
+        await simulation.client("admin").succeed(Request(Op.ALTER_VDI_COPY, proto=SHEEP_PROTO_VER, variant=variant))
+        disk.copies = copies
+        await disk.write_all()
+        await disk.read(simulation.nodes[4])
+
+        held.clear()
+        await disk.check()
+
+    on_disk(scenario)
