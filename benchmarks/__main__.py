@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import absence, census, ceph, events, full_node, main_table, many_volumes, nvme, recovery, space
+from . import absence, census, ceph, disruptions, events, full_node, main_table, many_volumes, nvme, recovery, space
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
@@ -28,6 +28,7 @@ from .rows import (
     MiB,
     Plan,
     Row,
+    markdown,
     relative,
     side_by_side,
     take_turns,
@@ -133,6 +134,15 @@ class Bench:
         """the traffic for a short absence of a host, with and without the grace period"""
         return absence.measure_absence(self.sheepdog(Checkout(), host_count=absence.HOSTS), self.size_bytes)
 
+    def disruptions(self) -> str:
+        """a guest's rate during a reboot, a rebuild, a join and packet loss, with degraded writes"""
+        lines = []
+        for count, spare in ((4, 1), (3, 0)):
+            cluster = self.sheepdog(Checkout(), host_count=count + spare, spare=spare)
+            lines += disruptions.measure_disruptions(cluster, self.size_bytes, self.plan.seconds)
+            cluster.stop()
+        return markdown(["hosts", "event", "guest's rate", "seconds"], lines, 2)
+
     def snapshots(self) -> str:
         """reads of a volume with 100 snapshots, relative to one without any"""
         cluster = self.sheepdog(Checkout())
@@ -209,6 +219,7 @@ SUBCOMMANDS = {
     "recovery": Subcommand(Bench.recovery, (), 1024),
     "shards": Subcommand(Bench.shards, (), 32),
     "absence": Subcommand(Bench.absence, (), 1024),
+    "disruptions": Subcommand(Bench.disruptions, (), 512, 10),
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
     "space": Subcommand(Bench.space, (), 1024),
     "memory": Subcommand(Bench.memory, (), 400 * 1024),
@@ -228,6 +239,7 @@ PUBLISHED = (
     "recovery",
     "shards",
     "absence",
+    "disruptions",
     "snapshots",
     "space",
     "classic",

@@ -71,6 +71,7 @@ def test_classic_checkouts(tmp_path):
         ("nvme --rows w16,r16", 1),
         ("recovery", 3),
         pytest.param("absence", 4, marks=pytest.mark.soak),
+        pytest.param("disruptions --seconds 2", 2, marks=pytest.mark.soak),
         pytest.param("space", 4, marks=pytest.mark.soak),
         pytest.param("memory --size 400", 4, marks=pytest.mark.soak),
         pytest.param("census --size 400", 3, marks=pytest.mark.soak),
