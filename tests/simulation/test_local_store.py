@@ -93,7 +93,7 @@ def test_faults_on_the_local_store(machines, faults, seed):
 @pytest.mark.slow
 def test_scrub_finds_an_outdated_replica(machines, monkeypatch):
     """A wrong record of changes leaves a replica live that matches its own checksums. The scrub repairs it."""
-    monkeypatch.setattr(ChangeRecord, "_collect", lambda record: record._shards.changed.clear())
+    monkeypatch.setattr(ChangeRecord, "_changed_after", lambda *_: {})
     monkeypatch.setattr(Notes, "recall", lambda _: [])  # the end of the write log would name these few objects
 
     async def scenario(simulation):

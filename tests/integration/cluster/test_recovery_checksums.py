@@ -20,7 +20,7 @@ COUNT = 20  # so that the first sheep is the primary of some
 def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: str, shift: int) -> None:
     """Every copy of one source has a wrong byte or is cut off, and one object is wrong at both: it alone is missing.
 
-    Through a cipher, and from packs, the source compares.
+    A thin cluster lacks only the block that is wrong at both. Through a cipher, and from packs, the source compares.
     """
     cluster = start_cluster(3, redundancy="3", transport=transport)
     cluster.format("-z", str(shift))
@@ -44,9 +44,16 @@ def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: s
     def log() -> str:
         return cluster.sheep[2].log_tail(MiB)
 
-    wait_until(lambda: "objects missing: 1" in log(), "the end of the recovery", timeout_s=120)
+    if cluster.thin:
+        wait_until(lambda: {(oid, -1) for oid in oids} <= shards(cluster, 2).keys(), "all objects", timeout_s=120)
+        cluster.wait_recovered()
+        last, bad = len(content) - size, len(content) - 8192
+        assert cluster.dog("vdi", "read", "spoilt", str(last), str(bad - last)).stdout == content[last:bad]
+        assert cluster.dog("vdi", "read", "spoilt", str(bad), "4096", check=False).returncode
+    else:
+        wait_until(lambda: "objects missing: 1" in log(), "the end of the recovery", timeout_s=120)
     here = shards(cluster, 2)
-    assert (oids[-1], -1) not in here
+    assert ((oids[-1], -1) in here) == cluster.thin
     for index, oid in enumerate(oids[:-1]):
         assert here[oid, -1].read_bytes() == content[index * size : (index + 1) * size], f"object {index}"
     assert ("does not match its checksums" in log()) == (transport == "tcp" and not cluster.thin)
