@@ -36,6 +36,7 @@ from sheepdog.daemon.runtime.dog import Dog
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.loop_watch import LoopWatch
 from sheepdog.daemon.runtime.memory import give_back, keep_freed, keep_started
+from sheepdog.daemon.runtime.shortages import shortages
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
 from sheepdog.daemon.storage.disk_identity import FileIdentity
@@ -180,6 +181,7 @@ async def _run_sheep(
             supervisor=supervisor,
             scrub_notes=ScrubNotes(config.base),
             resting=give_back,
+            shortages=lambda: shortages(config.base, directories.paths() if store is not None else ()),
             passphrases=passphrases,
             disk_watch=DiskWatch(
                 lambda: (config.base, *directories.paths()), executor.working_s, driver.silence_s or driver.detection_s

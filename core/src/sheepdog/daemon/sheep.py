@@ -95,6 +95,7 @@ from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import REMOVED
+from sheepdog.model.shortages import Shortage
 from sheepdog.plugins import Announcer
 from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
 from sheepdog.wire.extensions import ACCESS, SCRUB, START_REFUSED
@@ -157,6 +158,7 @@ class SheepParts:
     resting: Callable[[], None] = lambda: None  # called on a worker thread, when no request came for a while
     disk_watch: DiskWatch | None = None
     work_waiting: Callable[[], int] = lambda: 0  # for the worker threads
+    shortages: Callable[[], Sequence[Shortage]] = tuple  # called on a worker thread
     passphrases: Passphrases | None = None  # of encrypted volumes
     modules: Hooks = field(default_factory=dict)
     run_dog: RunDog | None = None
@@ -392,6 +394,7 @@ class Sheep:
             **self.standby_paths.facts(),
         }
         facts |= await self.directories.facts()
+        facts["shortages"] = [tuple(one) for one in await self.parts.services.executor.run(self.parts.shortages)]
         if Detail.LOADS in details:
             facts["loads"] = pack_loads(self.measuring.loads())
         if Detail.VOLUME_LOADS in details:

@@ -19,6 +19,8 @@ from sheepdog.model.hosts import host_of
 from sheepdog.model.jobs import RUNNING, job_findings
 from sheepdog.model.path_health import path_findings
 from sheepdog.model.plural import plural
+from sheepdog.model.shortages import shortage_findings
+from sheepdog.model.sickness import slowness_text
 from sheepdog.model.sizes import format_size
 from sheepdog.model.store_health import damage_findings, filesystem_notices
 from sheepdog.model.tenant_health import tenant_findings
@@ -40,7 +42,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision", "sick",
+    "class", "census", "degraded", "unreadable", "job", "module", "metadata", "collision", "sick", "resources",
 )  # fmt: skip
 """The keywords of all problems that are not mere notices. Monitoring has an alert for each."""
 
@@ -147,7 +149,7 @@ def judge(facts: Facts) -> list[Problem]:
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
         _voters, _certificates, _schedules, _hosts, _zones, _local_access, _classes, _stores, _jobs, _modules,
-        _tenants,
+        _tenants, _shortages,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
@@ -342,10 +344,7 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
 def _slow(facts: Facts) -> Iterator[Problem]:
     seen = [(*slowness, name) for _, health in _answers(facts) for name, slowness in health.get("slow", {}).items()]
     worst = {name: (kind, its_s, usual_s) for kind, its_s, usual_s, name in sorted(seen, key=lambda one: one[1])}
-    texts = {
-        name: f"{kind} take {its_s * 1e3:.0f} ms there, and {usual_s * 1e3:.1f} ms on the other nodes"
-        for name, (kind, its_s, usual_s) in worst.items()
-    }
+    texts = {name: slowness_text(*one) for name, one in worst.items()}
     texts |= {name: text for _, health in _answers(facts) for name, text in health.get("symptoms", {}).items()}
     sick = _sick(facts)
     for name in sorted(texts.keys() - sick.keys())[:NAMED_MAX]:
@@ -443,7 +442,7 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         text += f", at most {format_size(left * size)} left"
         if facts.speed and left:
             text += f", about {duration_text(left / facts.speed)}"
-        if standby := [name for name, health in _answers(facts) if health.get("standby") and name not in _sick(facts)]:
+        if standby := sorted({name for name, its in _answers(facts) if its.get("standby")} - _sick(facts).keys()):
             text += f"; {_named(standby)} will serve replicas after catching up"
         advice = NO_ACTION
         if paused := [name for name, health in _answers(facts) if health["recovery"].get("paused")]:
@@ -553,6 +552,11 @@ def _disks(facts: Facts) -> Iterator[Problem]:
                 yield Problem(DEGRADED, "space", text, advice)
 
 
+def _shortages(facts: Facts) -> Iterator[Problem]:
+    for text, advice in shortage_findings(dict(_answers(facts))):
+        yield Problem(DEGRADED, "resources", text, advice)
+
+
 def _refused(facts: Facts) -> Iterator[Problem]:
     for text, advice in refused_hosts(health for _, health in _answers(facts)):
         yield Cause(DEGRADED, "disk", text, advice)
@@ -577,11 +581,24 @@ def _voters(facts: Facts) -> Iterator[Problem]:
             advice += f"; if it is permanently lost: dog cluster replace-voter {change[0]} {change[1]}"
         kind = Consequence if host_of(lost[0]) in map(host_of, _absent(facts)) else Problem
         yield kind(DEGRADED, "voter", f"the raft voter {lost[0]} is down", advice)
+    elif move := _vote_of_sick(facts, electorate):
+        text = f"the raft voter {move[0]} is on a sick host, which the quorum needs if another voter fails"
+        yield Problem(
+            HEALTHY, "voter", text, f"if the repair takes long: dog cluster replace-voter {move[0]} {move[1]}"
+        )
     elif change is not None and not electorate.losses:
         text = f"the cluster has only one raft voter, {electorate.voters[0]}, and stops if that host fails"
         yield Problem(DEGRADED, "voter", text, f"dog cluster add-voter {change[1]}, then add a third voter")
     elif electorate.losses and not lost and zones.keys() >= set(living) and len(set(zones.values())) > 1:
         yield from _zone_of_voters(electorate)
+
+
+def _vote_of_sick(facts: Facts, electorate: Electorate) -> tuple[str | None, str] | None:
+    """A voter that has stepped aside, and a healthy member that could take its place."""
+    sick = _sick(facts)
+    unfit = {health.get("driver", {}).get("answers_at") for name, health in _answers(facts) if name in sick}
+    fit = tuple(address for address in electorate.living if address not in unfit)
+    return Electorate(electorate.voters, fit).next_change() if unfit & set(electorate.voters) else None
 
 
 def _zone_of_voters(electorate: Electorate) -> Iterator[Problem]:

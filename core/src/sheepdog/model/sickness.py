@@ -42,7 +42,12 @@ class Symptom(NamedTuple):
 
     def __str__(self) -> str:
         what = f"flushes of {self.disk or 'a disk'}" if self.kind == FLUSHES else "answers"
-        return f"{what} take {self.its_s * 1e3:.0f} ms there, and {self.usual_s * 1e3:.1f} ms on the other nodes"
+        return slowness_text(what, self.its_s, self.usual_s)
+
+
+def slowness_text(what: str, its_s: float, usual_s: float) -> str:
+    """Compares one node with the others."""
+    return f"{what} take {its_s * 1e3:.0f} ms there, and {usual_s * 1e3:.1f} ms on the other nodes"
 
 
 def symptoms(timings: Mapping[NodeId, Timings], zones: Mapping[NodeId, int]) -> dict[NodeId, Symptom]:

@@ -3,6 +3,9 @@
 A sheep on a full disk must still record epochs, serve reads and remove what is deleted. So the directory has a file of
 ``RESERVE_BYTES``, and a write that finds no space gets a part of it. The file is restored to its full size when there
 is plenty of space. Only its size matters, and the original ignores it.
+
+A file system can also run out of inodes. So a running sheep keeps some files without a name open in its base directory,
+and closes one when a write finds no inode.
 """
 
 from __future__ import annotations
@@ -23,18 +26,35 @@ logger = logging.getLogger(__name__)
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 << 20
 PART_BYTES = 256 << 10
+INODES = 32  # each epoch keeps two, and any other file needs one for a moment
 
 T = TypeVar("T")
+
+_inodes: dict[tuple[int, str], list[int]] = {}  # by process and directory, the descriptors of the files without a name
 
 
 class Reserve:
     """The reserve of one directory. All instances for that directory share it."""
 
     def __init__(self, base: str) -> None:
+        self._base = base
         self._path = os.path.join(base, RESERVE_FILE)
+
+    def hold_inodes(self) -> None:
+        """Makes ``fill`` reserve inodes too, until ``release_inodes``."""
+        _inodes[os.getpid(), self._base] = []
+
+    def release_inodes(self) -> None:
+        """Undoes ``hold_inodes``."""
+        for fd in _inodes.pop((os.getpid(), self._base), ()):
+            os.close(fd)
 
     def fill(self) -> None:
         """Restores the full size, unless that would take the last space of the file system."""
+        with suppress(OSError):
+            held = _inodes.get((os.getpid(), self._base))
+            while held is not None and len(held) < INODES and os.statvfs(self._base).f_favail > INODES:
+                held.append(os.open(self._base, os.O_TMPFILE | os.O_WRONLY, 0o600))
         with suppress(OSError):
             fd = open_or_replace(self._path, os.O_WRONLY, 0o660)
             try:
@@ -55,8 +75,15 @@ class Reserve:
             return False
         return has_spare
 
+    def _give_inode(self) -> bool:
+        with suppress(OSError, LookupError):
+            if not os.statvfs(self._base).f_favail:
+                os.close(_inodes[os.getpid(), self._base].pop())
+                return True
+        return False
+
     def use(self, write: Callable[[], T]) -> T:
-        """The result of ``write()``, which is tried again with space from here when it finds none.
+        """The result of ``write()``, which is tried again with space or an inode from here when it finds none.
 
         :raises OSError: what ``write`` raised.
         """
@@ -64,7 +91,7 @@ class Reserve:
             try:
                 return write()
             except OSError as error:
-                if not is_full(error) or not self.give():
+                if not is_full(error) or not (self._give_inode() or self.give()):
                     raise
 
 

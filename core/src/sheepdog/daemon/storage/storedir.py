@@ -187,10 +187,12 @@ class StoreDirectory:
                 raise ConfigError(f"another sheep daemon is using {self.base}\n{failed}") from error
             raise ConfigError(f"unable to get lock {path} ({error.strerror})\n{failed}") from error
         self._lock_fd = fd
+        self._reserve.hold_inodes()
 
     def unlock(self) -> None:
         """Releases the lock, if it is held. The file stays."""
         if self._lock_fd >= 0:
+            self._reserve.release_inodes()
             os.close(self._lock_fd)
             self._lock_fd = -1
 

@@ -22,13 +22,14 @@ import socket
 import stat
 import struct
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 
 import anyio
 import anyio.abc
 
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
 from sheepdog.errors import TransportError
+from sheepdog.toolkit.descriptors import is_reserved
 from sheepdog.toolkit.net.file_ranges import FileRange
 from sheepdog.toolkit.net.socket_paths import FD_DIRECTORY, within_reach
 from sheepdog.toolkit.net.splicing import Backlog, Pipe, Spliced, cut
@@ -43,6 +44,7 @@ from sheepdog.toolkit.net.streams import (
 
 logger = logging.getLogger(__name__)
 
+REPORT_S = 60
 KiB = 1024
 HIGH_WATER_BYTES = 1024 * KiB  # queued beyond this, a channel is congested
 LOW_WATER_BYTES = 256 * KiB  # drained below this, it is writable again
@@ -284,6 +286,12 @@ class TcpChannel(Channel):
         self._queued_bytes = 0
 
 
+@lru_cache(maxsize=16)
+def _report_refusal(address: Address, period: int) -> None:
+    """Logs once for each address and period."""
+    logger.warning("refusing connections to %s, because file descriptors are running out; raise the limit", address)
+
+
 class _Protocol(asyncio.BufferedProtocol):
     """Joins an asyncio transport to a channel and its receiver."""
 
@@ -304,6 +312,10 @@ class _Protocol(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # uvloop's is no subclass
         transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
         sock = transport.get_extra_info("socket")
+        if sock is not None and not self._outgoing and is_reserved(sock.fileno()):
+            _report_refusal(self._address, int(asyncio.get_running_loop().time()) // REPORT_S)
+            transport.abort()
+            return
         local = _sockaddr_text(transport.get_extra_info("sockname"), self._address)
         remote = _sockaddr_text(transport.get_extra_info("peername"), local)
         if sock is not None and sock.family != socket.AF_UNIX:

@@ -145,6 +145,12 @@ groups:
         annotations:
           summary: A host of {{ $labels.job }} has stepped aside, and objects have one replica less
           description: '"dog cluster health" names the host, and its slow disk or network.'
+      - alert: SheepdogResourcesLow
+        expr: max by (job) (sheepdog_problems{about="resources"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A node of {{ $labels.job }} is running out of file descriptors, inodes or space for its own files
+          description: '"dog cluster health" names the node and the resource.'
       - alert: SheepdogObjectsMissing
         expr: max by (job) (sheepdog_problems{about="missing"}) > 0
         for: 1m
