@@ -17,7 +17,7 @@ from .hosts import DATA_PORT, RAFT_PORT, Hosts
 DURATION_S = (2.0, 30.0)
 LOSS_PERCENT = 2
 HEAVY_LOSS_PERCENT = 5  # TCP with CUBIC then carries about 1 MB/s, and the large writes of the guests queue for that
-HEAVY_LOSS_LIMIT_S = 60.0
+HEAVY_LOSS_LIMIT_S = 30.0
 EVICTION_S = 12.0  # after this long, the cluster has dropped a dead host and has to recover it when it returns
 REJOIN_S = 60.0
 

@@ -61,6 +61,7 @@ def test_short_run(tmp_path: Path) -> None:
         pytest.param(3, "2:1", id="3_hosts_erasure"),
         pytest.param(3, "2", id="2_hosts_and_a_witness"),
         pytest.param(5, "3", id="5_hosts_3_copies"),
+        pytest.param(5, "2:2", id="5_hosts_erasure"),
     ],
 )
 def test_long_run(tmp_path: Path, capsys: pytest.CaptureFixture[str], host_count: int, redundancy: str) -> None:

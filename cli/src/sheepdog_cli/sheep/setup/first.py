@@ -15,13 +15,14 @@ from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.model.trash import parse_retention
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.dog.cluster.formatting import make
-from sheepdog_cli.dog.management import cluster
+from sheepdog_cli.dog.management import change_settings, cluster
 from sheepdog_cli.sheep.arguments import plugin_spec
 from sheepdog_cli.sheep.options import installed
 from sheepdog_cli.sheep.setup import certificates, driver, files, sheep
@@ -69,6 +70,8 @@ def init(given: Given, rest: Sequence[str]) -> None:
         host.write(settings, finished=False)
     host.start(settings)
     _format(settings, copies, store, given)
+    if store not in CLASSIC_STORES:
+        _allow_degraded_writes(settings)
     if retention_s:
         _keep_deleted(settings, retention_s)
     if driver.uses_raft(settings.cluster):
@@ -151,6 +154,17 @@ def _store(text: str) -> str:
     if len(name.encode()) >= STORE_NAME_BYTES:
         raise ConfigError(f"a cluster cannot record the store {name}, because its name has over 15 bytes")
     return name
+
+
+def _allow_degraded_writes(settings: Settings) -> None:
+    """:raises ConfigError: the sheep does not accept the setting."""
+    with closing(session(settings)) as made:
+        try:
+            change_settings(made.call, [Change(DEGRADED_WRITES, b"", ON)])
+        except SheepdogError as error:
+            raise ConfigError(
+                f"cannot turn degraded writes on: {error}; run the same command again to resume"
+            ) from None
 
 
 def _keep_deleted(settings: Settings, retention_s: int) -> None:
