@@ -16,7 +16,7 @@ from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 from sheepdog.errors import SheepdogError
 from sheepdog.management.records import ById
 from sheepdog.model.ids import is_data
-from sheepdog.model.settings import DRAINING, REMOVED
+from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, DRAINING, ON, REMOVED, SICK_HOSTS, Change
 from sheepdog.wire.results import Result
 
 from .auditor import Audit
@@ -35,6 +35,7 @@ WEIGHTS = {
     "delete": 2, "trash": 1, "restore": 1, "purge": 1, "move": 5, "cancel_move": 1, "flatten": 2, "cancel_flatten": 1,
     "join": 1, "drain": 4, "cancel_drain": 2, "remove": 3, "remove_lost": 1, "maintenance": 3, "end_maintenance": 1,
     "kill": 3, "restart": 4, "shut_down": 1, "crash": 1, "fill": 2, "make_room": 2, "lose_shards": 1,
+    "step_aside": 3, "serve_again": 2, "switch_degraded_writes": 1,
 }  # fmt: skip
 WHILE_EXCUSED = {"restart", "drain", "cancel_drain", "remove", "remove_lost", "maintenance", "make_room", "join"}
 
@@ -62,7 +63,7 @@ class Operator:
         self.actions = actions or [
             name for name in WEIGHTS if name in ("write", "restart") or self.random.random() < 0.7
         ]
-        self.redundancies = redundancies or ["3", "2:1", "4:1", *(["2"] if self.random.random() < 0.3 else [])]
+        self.redundancies = redundancies or ["3", "2:1", "2:2", "4:1", *(["2"] if self.random.random() < 0.3 else [])]
         self.volumes, self.snapshots, self.trashed = {}, {}, {}
         self.outcomes = {}  # of failed writes
         self.removed, self.planned = set(), set()
@@ -87,6 +88,7 @@ class Operator:
         self.gateway = self.simulation.nodes[-1]
         await self.simulation.settled()
         await self.api.set_trash_retention(86400)
+        await self.switch_degraded_writes()
         await self.create()
         await self.write(PLACES[::2])
 
@@ -351,6 +353,22 @@ class Operator:
                 f"end_maintenance {number}", self.api.end_maintenance(self.simulation.nodes[number].host)
             )
 
+    async def set(self, what, subject, name, text):
+        await self.attempt(what, self.gateway.sheep.control.settings.change([Change(subject, name, text)]))
+
+    async def switch_degraded_writes(self):
+        text = None if self.gateway.sheep.control.settings.text(DEGRADED_WRITES, b"") else ON
+        await self.set(f"degraded_writes {text}", DEGRADED_WRITES, b"", text)
+
+    async def step_aside(self):
+        """That is no fault, and excuses nothing."""
+        node = self.pick(self.hosts(running=True))
+        await self.set(f"step_aside {node.number}", SICK_HOSTS, node.address.encode(), ASIDE)
+
+    async def serve_again(self):
+        if node := self.pick(self.listed(SICK_HOSTS)):
+            await self.set(f"serve_again {node.number}", SICK_HOSTS, node.address.encode(), None)
+
     # ---- faults
 
     async def stop(self, node):
@@ -484,6 +502,8 @@ class Operator:
             self.simulation.nodes.append(type(self.gateway)(self.simulation, len(self.simulation.nodes)))
             await self.simulation.nodes[-1].start()
         await self.all_back()
+        while self.listed(SICK_HOSTS):
+            await self.serve_again()
         while self.planned:
             await self.end_maintenance()
         for node in self.listed(DRAINING):

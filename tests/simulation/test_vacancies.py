@@ -1,24 +1,29 @@
 """With degraded writes, a host that is away keeps its place, and catches up by block while no guest waits for it."""
 
+import itertools
 import random
 from collections import Counter
 
 import pytest
 import trio
 
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects import resync_scheduler
-from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
+from sheepdog.daemon.objects.resync_scheduler import PERIOD_S, ResyncScheduler
 from sheepdog.daemon.recovery import block_record
 from sheepdog.daemon.recovery.block_copier import BlockCopier
 from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.model.ids import data_oid, index_of, is_data
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, ON, SICK_HOSTS, Change
 from sheepdog.testing.kits.store_tools import get
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 from sheepdog.wire.payloads import VdiStateRequest
+from sheepdog.wire.peer_messages import ReplicaWrite, ShardChange
 from sheepdog_store_packs import commits
 
 from .cases import seeds
@@ -42,7 +47,8 @@ class Disk:
 
     async def make(self, hosts, copies):
         await self.simulation.start(hosts)
-        await self.simulation.format(copies=copies, shift=20)
+        kind = CopyPolicy.parse(str(copies))
+        await self.simulation.format(copies=(copies := kind.copies), policy=kind.policy, shift=20)
         await self.set(DEGRADED_WRITES, b"", ON)
         self.copies, self.vid = copies, (await api(self.simulation, 0).create_volume("disk", OBJECTS * MiB)).vid
         self.guest = await Guest.open(self.simulation.nodes[0])
@@ -78,7 +84,7 @@ class Disk:
         await self.simulation.until(lambda: bool(self.state.ring.vacancies.layout) == wanted, "the layout", 2 * GRACE_S)
 
     async def check(self):
-        """The cluster becomes healthy, and every replica has all writes."""
+        """The cluster becomes healthy, and every replica or shard has all writes."""
         self.writing = False
         await self.has_layout(False)
         await self.simulation.settled()
@@ -88,10 +94,17 @@ class Disk:
         assert not census.degraded or self.state.ring.zones < self.copies
         for index in range(OBJECTS):
             wanted = b"".join(self.content[index, block] for block in range(BLOCKS))
-            key = ShardKey(data_oid(self.vid, index))
-            stores = [store for node in self.simulation.running() if (store := self.stores[node.number]).exists(key)]
-            assert [get(store, key, MiB)[FIRST:] == wanted for store in stores] == [True] * len(stores), index
-            assert len(stores) == min(self.copies, self.state.ring.zones)
+            oid = data_oid(self.vid, index)
+            scheme = self.simulation.running()[0].sheep.placer.placement(oid).scheme
+            right = {
+                ShardKey(oid, REPLICA if scheme.identical else one.index): bytes(one.data)
+                for one in scheme.split(bytes(FIRST) + wanted, offset_bytes=0)
+            }
+            stores = [self.stores[node.number] for node in self.simulation.running()]
+            found = [
+                get(one, key, len(data)) == data for key, data in right.items() for one in stores if one.exists(key)
+            ]
+            assert found == [True] * min(self.copies, self.state.ring.zones), index
 
     async def read(self, node):
         guest = await Guest.open(node)
@@ -115,7 +128,10 @@ def on_disk(machines, monkeypatch):  # noqa: F811
 
 @pytest.fixture
 def moved(monkeypatch):
-    """Counts the copied ``blocks``, the ``fetched`` data objects, and those that a request has ``awaited``."""
+    """Counts the copied ``blocks``, the ``fetched`` data objects, and those that a request has ``awaited``.
+
+    ``resynced`` counts the erasure-coded objects whose queue was held for a transfer while there was a layout.
+    """
     counts, copy, fetch, urgent = Counter(), BlockCopier.copy, Missing._fetch, Missing.fetch
 
     async def count_blocks(copier, blocks, **options):
@@ -130,6 +146,12 @@ def moved(monkeypatch):
         counts["awaited"] += is_data(oid)
         urgent(missing, oid, index, done)
 
+    async def count_resync(resyncer, oid, *arguments, **options):
+        counts["resynced"] += bool(resyncer._state.ring.layout_zones)
+        return await restore(resyncer, oid, *arguments, **options)
+
+    restore = Resyncer._restore_shards
+    monkeypatch.setattr(Resyncer, "_restore_shards", count_resync)
     monkeypatch.setattr(BlockCopier, "copy", count_blocks)
     monkeypatch.setattr(Missing, "_fetch", count_fetch)
     monkeypatch.setattr(Missing, "fetch", count_urgent)
@@ -144,8 +166,8 @@ def held(monkeypatch):
     return holding
 
 
-@pytest.mark.parametrize("hosts", [3, 4])
-def test_a_reboot_moves_only_the_written_blocks(on_disk, moved, hosts, monkeypatch):
+@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), (4, 3), (4, "2:2"), (5, "2:2")])
+def test_a_reboot_moves_only_the_written_blocks(on_disk, moved, hosts, copies, monkeypatch):
     """No object is fetched, and health reports the absence meanwhile."""
     monkeypatch.setattr(commits, "UNMARKED_MAX", 0)  # a crash makes a node compare the objects of its last writes too
 
@@ -156,23 +178,23 @@ def test_a_reboot_moves_only_the_written_blocks(on_disk, moved, hosts, monkeypat
         moved.clear()
         await disk.write_all()
         problems = {one.about for one in (await api(simulation, 0).health()).problems if one.severity}
-        assert problems == ({"absent"} if hosts == 4 else {"copies"})
+        assert problems == {"absent"} if hosts > disk.copies else "copies" in problems
         assert (await api(simulation, 0).census()).objects.degraded >= OBJECTS // 2
 
         await simulation.restart(2)
         await disk.has_layout()
         await disk.check()
 
-        assert 0 < moved["blocks"] <= OBJECTS and not moved["fetched"]
+        assert 0 < moved["blocks"] <= OBJECTS and not moved["fetched"] and not moved["resynced"]
 
-    on_disk(scenario, hosts)
+    on_disk(scenario, hosts, copies)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["reboot", "rebuild", "join", "aside"])
-@pytest.mark.parametrize("copies", [3, 2])
+@pytest.mark.parametrize("copies", [3, 2, "2:2", "2:1"])
 def test_a_guest_writes_throughout(on_disk, moved, event, copies):
-    """With three replicas, no write waits for the transfer of an object."""
+    """With three replicas or two parity shards, no write waits for the transfer of an object."""
 
     async def scenario(simulation, disk):
         simulation.nursery.start_soon(disk.keep_writing, 0.05)
@@ -194,9 +216,9 @@ def test_a_guest_writes_throughout(on_disk, moved, event, copies):
         await trio.sleep(1)
 
         await disk.check()
-        assert copies == 2 or not moved["awaited"]
+        assert copies in (2, "2:1") or (not moved["awaited"] and moved["resynced"] <= 1)  # one was being written
 
-    on_disk(scenario, copies=copies)
+    on_disk(scenario, 5 if copies == "2:2" else 4, copies)
 
 
 def second_failures():
@@ -210,8 +232,9 @@ def second_failures():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds("1-1"))
 @pytest.mark.parametrize(("stage", "failure"), second_failures())
-def test_a_second_failure(on_disk, held, stage, failure, seed):
-    """It ends the layout at once. No node serves a standby replica that lacks a write."""
+@pytest.mark.parametrize("copies", [3, "2:2"])
+def test_a_second_failure(on_disk, held, copies, stage, failure, seed):
+    """It ends the layout at once. No node serves a standby shard that lacks a write."""
 
     async def scenario(simulation, disk):
         standby, name = 2, simulation.nodes[2].node.id.text.encode()
@@ -256,7 +279,7 @@ def test_a_second_failure(on_disk, held, stage, failure, seed):
         await disk.set(SICK_HOSTS, name, None)
         await disk.check()
 
-    on_disk(scenario, seed=seed)
+    on_disk(scenario, copies=copies, seed=seed)
 
 
 def test_standby_replicas_outlast_one_source(on_disk, held):
@@ -321,7 +344,8 @@ def test_a_full_record_falls_back_to_comparing(on_disk, moved, monkeypatch):
     on_disk(scenario)
 
 
-def test_snapshots_and_discards_during_the_absence(on_disk):
+@pytest.mark.parametrize("copies", [3, "2:2"])
+def test_snapshots_and_discards_during_the_absence(on_disk, copies):
     """The host gets the new objects, and loses the removed ones."""
 
     async def scenario(simulation, disk):
@@ -343,7 +367,7 @@ def test_snapshots_and_discards_during_the_absence(on_disk):
         await simulation.kill(0)
         await disk.read(simulation.nodes[2])
 
-    on_disk(scenario)
+    on_disk(scenario, copies=copies)
 
 
 def test_switching_it_off_ends_the_layout(on_disk):
@@ -383,3 +407,72 @@ def test_another_replica_count_during_a_catch_up(on_disk, held, copies):
         await disk.check()
 
     on_disk(scenario)
+
+
+@pytest.fixture
+def lone_write(monkeypatch):
+    """``await lone_write(disk, node, index, block, receivers)`` begins a write that reaches only those other nodes."""
+    request, lost = PeerLink.request, []
+
+    def send(link, message, *arguments, **options):
+        if not (isinstance(message, ReplicaWrite | ShardChange) and (message.oid, link.node) in lost):
+            request(link, message, *arguments, **options)
+
+    def send_each(pool, links, epoch, batch, **_):
+        for link, (message, done) in itertools.product(links, batch):
+            link.request(message, epoch, done)
+
+    async def begin(disk, node, index, block, receivers):
+        oid, guest = data_oid(disk.vid, index), await Guest.open(node)
+        lost[:] = [(oid, one.node.id) for one in disk.simulation.nodes if one.node.id not in receivers]
+        with node.sheep.batcher:
+            guest.volume.write(index * MiB + FIRST + block * BLOCK, b"l" * BLOCK, lambda *_: None)
+        await trio.sleep(1)
+        await disk.simulation.kill(node.number)
+        lost.clear()
+
+    monkeypatch.setattr(PeerLink, "request", send)
+    monkeypatch.setattr(PeerPool, "broadcast", send_each)
+    return begin
+
+
+def object_of(disk, primary, is_wanted=lambda placement: True):
+    """The index and the placement of an object of which that node is the primary."""
+    placements = ((at, primary.sheep.placer.placement(data_oid(disk.vid, at))) for at in range(OBJECTS))
+    return next((at, one) for at, one in placements if one.here and is_wanted(one))
+
+
+def test_the_next_primary_resolves_the_last_write(on_disk, lone_write, monkeypatch):
+    """Only a parity node has the write of the dead primary. The vacant shard is not decoded from that mixture."""
+
+    async def scenario(simulation, disk):
+        index, placement = object_of(disk, simulation.nodes[2])
+        monkeypatch.setattr(ResyncScheduler, "_ask", lambda *_: None)  # the guest is faster than the parity node
+
+        await lone_write(disk, simulation.nodes[2], index, 1, {placement.positions[2]})
+        await disk.has_layout()
+        await disk.write(index, 1)
+
+        await disk.read(simulation.nodes[0])
+
+    on_disk(scenario, copies="2:2")
+
+
+@pytest.mark.parametrize("copies", [3, "2:2"])
+def test_a_source_dies_with_a_write_that_no_other_has(on_disk, held, lone_write, copies):
+    """The standby node has copied that write, and drops it again."""
+
+    async def scenario(simulation, disk):
+        aside = simulation.nodes[3].node.id
+        await disk.set(SICK_HOSTS, aside.text.encode(), ASIDE)
+        await disk.has_layout()
+        await disk.set(SICK_HOSTS, aside.text.encode(), None)
+        await trio.sleep(3)
+        index, _ = object_of(disk, simulation.nodes[1], lambda one: aside in one.replica_nodes_in(one.ring.plain)[1:])
+
+        await lone_write(disk, simulation.nodes[1], index, 0, set())
+        held.clear()
+
+        await disk.check()
+
+    on_disk(scenario, copies=copies)

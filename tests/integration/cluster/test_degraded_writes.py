@@ -55,3 +55,27 @@ def test_a_host_steps_aside_and_returns(cluster):
     cluster.stop(1)
     content = cluster.dog("vdi", "read", "disk", str(4 * MiB - 8192), "16384").stdout
     assert content == b"x" * 4096 + b"y" * 8192 + b"x" * 4096
+
+
+@pytest.mark.parametrize(("count", "redundancy"), [(3, "3"), (4, "2:2")])
+def test_a_reboot_with_a_snapshot(fresh_cluster, count, redundancy):
+    """The host gets what was written before and after the snapshot, so that another one may fail."""
+    cluster = fresh_cluster(count, setup="init", thin=True, redundancy=redundancy, options=("--recovery-delay", "600"))
+    cluster.format()
+    say(cluster, "degraded-writes", "on")
+    cluster.dog("vdi", "create", "disk", "16M")
+    write(cluster, "disk", 0, b"x" * 16 * MiB)
+
+    cluster.kill(2)
+    write(cluster, "disk", 3 * MiB, b"y" * 2 * MiB)
+    cluster.dog("vdi", "snapshot", "-s", "first", "disk")
+    write(cluster, "disk", 4 * MiB - 4096, b"z" * 8192)
+    cluster.restart(2)
+    wait_until(lambda: cluster.dog("cluster", "health", check=False).returncode == 0, "a healthy cluster")
+    assert b"fixed" not in cluster.dog("vdi", "check", "disk").stdout
+    cluster.kill(1)
+
+    before = b"x" * 3 * MiB + b"y" * 2 * MiB + b"x" * 11 * MiB
+    assert cluster.dog("vdi", "read", "-s", "first", "disk", node=2).stdout == before
+    after = before[: 4 * MiB - 4096] + b"z" * 8192 + before[4 * MiB + 4096 :]
+    assert cluster.dog("vdi", "read", "disk", node=2).stdout == after

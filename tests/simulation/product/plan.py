@@ -10,7 +10,7 @@ REDUNDANCIES = {"2": (2, 1), "3": (3, 2), "2:1": (3, 1), "2:2": (4, 2), "4:1": (
 """The hosts that each needs, and how many of them may fail."""
 SHAPES = (
     (3, "3"), (2, "2"), (3, "2:1"), (4, "2:2"), (3, "2"), (2, "2"), (6, "4:2"), (3, "3"), (3, "2:1"), (4, None),
-    (2, "2"), (3, "3"), (5, "4:1"), (3, "2:1"), (2, "2"), (4, "3"), (3, "2:1"), (7, None), (3, "3"), (2, "2"),
+    (2, "2"), (3, "3"), (5, "4:1"), (3, "2:1"), (5, "2:2"), (4, "3"), (3, "2:1"), (7, None), (3, "3"), (2, "2"),
 )  # fmt: skip
 """The hosts and the default redundancy of consecutive clusters, so that every hunt has each. None stands for any."""
 FAULTS = {

@@ -7,12 +7,14 @@ asks a ring for an object directly.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from sheepdog.model.ids import INDEX_MASK, VID_SHIFT, is_data, vid_of
 from sheepdog.model.node import Node
 from sheepdog.model.overlays import LEVEL_BITS, LEVEL_SHIFT, volume_of
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import follows_layout
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +68,10 @@ class Placing:
         If its class has too few zones, other zones make up for them. An object thus has as many shards as it would have
         without a class, and no rule about redundancy needs to know of classes.
 
-        :param policy: not 0 for an erasure-coded object, to which the layout of an epoch does not apply.
+        :param policy: of an erasure-coded object. Its shard indexes may have a gap (``positions_of``).
         """
         placed_as = self.placement_oid(oid)
-        if ring.vacancies.layout and not policy and is_data(oid):
+        if ring.layout_zones and is_data(oid) and follows_layout(policy, ring.layout_zones):
             return ring.serving(placed_as, copies)
         name = self.class_of_object(ring, oid)
         if not name:
@@ -79,3 +81,9 @@ class Placing:
             return found
         taken = {node.zone for node in found}
         return (*found, *(node for node in ring.holders(placed_as, copies) if node.zone not in taken))[:copies]
+
+    def positions_of(self, ring: Ring, oid: int, copies: int, policy: int) -> Iterable[tuple[int, Node]]:
+        """As ``nodes_of``, with the position of each node. It is the index of an erasure-coded shard."""
+        if policy and ring.vacancies.vacant and is_data(oid) and follows_layout(policy, ring.layout_zones):
+            return ring.serving_shards(self.placement_oid(oid), copies)
+        return enumerate(self.nodes_of(ring, oid, copies, policy))

@@ -129,7 +129,8 @@ class Ring:
     """The placement of one epoch. Immutable."""
 
     __slots__ = (
-        "_known", "_layout", "_of_classes", "_plain", "classes", "nodes", "storage", "vacancies", "with_disks", "zones",
+        "_known", "_layout", "_of_classes", "_plain", "classes", "layout_zones", "nodes", "storage", "vacancies",
+        "with_disks", "zones",
     )  # fmt: skip
 
     nodes: tuple[Node, ...]
@@ -143,11 +144,14 @@ class Ring:
     classes: ClassMap
     """The disk classes of the epoch."""
     vacancies: Vacancies
-    """Those of ``classes``. Of the methods, only ``serving`` applies them."""
+    """Those of ``classes``. Of the methods, only ``serving`` and ``serving_shards`` apply them."""
+    layout_zones: int
+    """As ``zones``, of the layout; 0 without one."""
 
     def __init__(self, nodes: Iterable[Node], classes: ClassMap = NO_CLASSES) -> None:
         self.classes, self.vacancies = classes, classes.vacancies
         self._layout = Ring(self.vacancies.layout) if self.vacancies.layout else None
+        self.layout_zones = self._layout.zones if self._layout is not None else 0
         self._plain: Ring | None = None
         self._of_classes: dict[str, Ring] = {}
         self.nodes = tuple(sorted(nodes, key=lambda node: (node.id.address, node.id.port)))
@@ -185,7 +189,7 @@ class Ring:
         return self._plain or self
 
     def serving(self, oid: int, copies: int) -> tuple[Node, ...]:
-        """As ``holders``, for a replicated data object in an epoch that has a layout.
+        """As ``holders``, for a data object that the layout of this epoch places.
 
         The next node of the layout fills a vacant position only if too few replicas would be left.
         """
@@ -195,6 +199,11 @@ class Ring:
         if len(kept) < min(copies, REPLICAS_MIN):
             return tuple(node for node in self._layout.holders(oid, copies + 1) if node.id not in vacant)
         return kept
+
+    def serving_shards(self, oid: int, shards: int) -> list[tuple[int, Node]]:
+        """As ``serving``, for an erasure-coded object. Each node comes with the index of its shard."""
+        assert self._layout is not None, "the epoch has no layout"
+        return [one for one in enumerate(self._layout.holders(oid, shards)) if one[1].id not in self.vacancies.vacant]
 
     def of_class(self, name: str) -> Ring:
         """The ring of the storage nodes that have disks of a class."""

@@ -1,8 +1,8 @@
 """What an epoch records about the nodes that are absent, sick, or still catching up (docs/internals/recovery.md).
 
-While an epoch has a *layout*, replicated data objects stay where that earlier ring has put them, minus the *vacant*
-nodes. So no write waits for a transfer. Meanwhile the members copy what the epoch's own ring gives them, and then one
-more epoch drops the layout. Other objects follow the members at once.
+While an epoch has a *layout*, data objects stay where that earlier ring has put them, minus the *vacant* nodes. So no
+write waits for a transfer. Meanwhile the members copy what the epoch's own ring gives them, and then one more epoch
+drops the layout. Other objects follow the members at once, and so do erasure codes that cannot spare a shard.
 """
 
 from __future__ import annotations
@@ -12,9 +12,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepdog.model.node import Node, NodeId
+from sheepdog.model.policy import data_strips, parity_strips
 
 REPLICAS_MIN = 2  # of an object that has as many, so many always serve
 LAYOUT_NODES_MAX = 64  # a layout must fit into a node's greeting, beside the members
+
+
+def follows_layout(policy: int, zones: int) -> bool:
+    """Whether a layout of so many zones places data objects of this policy. D + 1 shards must be left without one."""
+    return zones > 0 if not policy else parity_strips(policy) >= 2 and zones >= data_strips(policy) + 2
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,12 +107,12 @@ def test_strips_that_fit(scheme):
     """Shards that fit together are right, with and without checksums, and a missing one is computed."""
     whole = strips_of(scheme, 1)
 
-    assert judge_shards(scheme, whole, set(), scheme.shards) == {}
-    assert judge_shards(scheme, whole, set(whole), scheme.shards) == {}
+    assert judge_shards(scheme, whole, set(), range(scheme.shards)) == {}
+    assert judge_shards(scheme, whole, set(whole), range(scheme.shards)) == {}
     rest = {index: strip for index, strip in whole.items() if index != 1}
-    assert {index: bytes(strip) for index, strip in judge_shards(scheme, rest, set(), scheme.shards).items()} == {
-        1: whole[1]
-    }
+    assert {
+        index: bytes(strip) for index, strip in judge_shards(scheme, rest, set(), range(scheme.shards)).items()
+    } == {1: whole[1]}
 
 
 def test_strips_by_checksum(scheme):
@@ -121,7 +121,7 @@ def test_strips_by_checksum(scheme):
     right = set(range(1, scheme.shards_to_read + 1))
     parts = {**whole, 0: spoilt(whole[0])}
 
-    wrong = judge_shards(scheme, parts, right, scheme.shards)
+    wrong = judge_shards(scheme, parts, right, range(scheme.shards))
 
     assert {index: bytes(strip) for index, strip in wrong.items()} == {0: whole[0]}
 
@@ -131,15 +131,15 @@ def test_strips_that_nothing_tells(scheme):
     whole = strips_of(scheme, 3)
     few = {index: whole[index] for index in range(scheme.shards_to_read - 1)}
 
-    assert judge_shards(scheme, few, set(), scheme.shards) is None
-    assert judge_shards(scheme, {**whole, 0: strips_of(scheme, 4)[0]}, set(whole), scheme.shards) is None
+    assert judge_shards(scheme, few, set(), range(scheme.shards)) is None
+    assert judge_shards(scheme, {**whole, 0: strips_of(scheme, 4)[0]}, set(whole), range(scheme.shards)) is None
 
 
 def test_strips_by_parity(scheme):
     """Without checksums, one wrong shard is found if there is parity to spare. Otherwise nothing is changed."""
     whole = strips_of(scheme, 5)
     for bad in whole:
-        wrong = judge_shards(scheme, {**whole, bad: spoilt(whole[bad])}, set(), scheme.shards)
+        wrong = judge_shards(scheme, {**whole, bad: spoilt(whole[bad])}, set(), range(scheme.shards))
         if scheme.shards - scheme.shards_to_read < 2:
             assert wrong is None
         else:

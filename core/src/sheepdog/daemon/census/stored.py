@@ -157,9 +157,9 @@ class Stored:
             return {(node.id, REPLICA): bits for node in ring.storage}
         by_identity: dict[tuple[int, int], int] = {}  # hashing a node's id would take most of the time
         ids: dict[int, NodeId] = {}
-        nodes_of = self._state.vdis.placing.nodes_of
+        positions_of = self._state.vdis.placing.positions_of
         for oid, bit in oids_of(group, bits):
-            for position, node in enumerate(nodes_of(ring, oid, copies, policy)):
+            for position, node in positions_of(ring, oid, copies, policy):
                 key = id(node), position if policy else REPLICA
                 ids[key[0]] = node.id
                 by_identity[key] = by_identity.get(key, 0) | bit

@@ -16,7 +16,7 @@ from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import REPLICAS_MIN
+from sheepdog.model.vacancies import REPLICAS_MIN, follows_layout
 
 EPOCHS_MAX = 256  # a longer history is not examined
 
@@ -82,9 +82,8 @@ async def find_gap(
 
 def _guarantees(ring: Ring, kinds: Sequence[RedundancyInUse]) -> Iterator[tuple[RedundancyInUse, Sequence[Node], int]]:
     """Each redundancy with the nodes that its objects were on in that epoch, and the fewest shards that one had."""
-    layout, serving = ring.vacancies.layout, ring.vacancies.serving
     for kind in sorted(kinds, key=lambda kind: kind.shards):
         yield kind, ring.storage, min(kind.shards, ring.zones)
-        if layout and not kind.policy:
-            positions = min(kind.shards, len({node.zone for node in layout})) - bool(ring.vacancies.vacant)
-            yield kind, serving, max(positions, min(kind.shards, REPLICAS_MIN))
+        if follows_layout(kind.policy, ring.layout_zones):
+            positions = min(kind.shards, ring.layout_zones) - bool(ring.vacancies.vacant)
+            yield kind, ring.vacancies.serving, max(positions, min(kind.shards, REPLICAS_MIN))

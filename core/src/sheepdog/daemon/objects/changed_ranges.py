@@ -108,6 +108,9 @@ class ChangedRanges:
     # ---- as the gateway
 
     def _of_object(self, oid: int, base: int, placement: Placement, count_max: int, done: Found) -> None:
+        if 0 not in placement.positions:
+            done(None)
+            return
         epoch = self._state.epoch
         others = sorted({part.index for part in _plan(placement, 0, placement.object_bytes) or ()} - {0})
         answers: dict[int, Ranges | None] = {}
@@ -118,7 +121,7 @@ class ChangedRanges:
                 return
             variant = QUESTION.pack(oid, base, 1 + index)
             request = Request(CHANGED_RANGES, epoch=epoch, data_length=count_max * RANGE.size, variant=variant)
-            self._peers.link(placement.replica_nodes[index]).send(request, partial(answered, index))
+            self._peers.link(placement.positions[index]).send(request, partial(answered, index))
 
         def answered(index: int, response: Response) -> None:
             found(index, None if response.result else unpack_ranges(response.body))
@@ -211,7 +214,7 @@ def object_ranges(placement: Placement, changed: Mapping[int, Ranges]) -> Ranges
 
 
 def _plan(placement: Placement, offset: int, length: int) -> list[ShardRange] | None:
-    parts = placement.scheme.plan_read(offset, length, range(len(placement.replica_nodes)))
+    parts = placement.scheme.plan_read(offset, length, list(placement.positions))
     return None if parts is None else list(parts)
 
 

@@ -85,6 +85,7 @@ class Copying:
             and (
                 placement.identical
                 or len(of_source.replica_nodes) == len(placement.replica_nodes) == placement.scheme.shards
+                or (placement.is_on_layout and placement.positions.keys() <= of_source.positions.keys())
             )
         )
 
@@ -140,7 +141,7 @@ class Copying:
         fan = self._primary.fan_out(oid, placement, done)
         if fan is None:
             return
-        for index, node in enumerate(placement.replica_nodes):
+        for index, node in placement.positions.items():
             if node != self._state.me.id:
                 message = ShardCopy(
                     oid, source, summary, placement.copies, placement.policy, index, fan.sequence,
@@ -199,7 +200,7 @@ class Copying:
             node = primary if summary else of_source.primary
         else:
             key, source_key = ShardKey(oid, index), ShardKey(source, index)
-            node = of_source.replica_nodes[index] if index < len(of_source.replica_nodes) else None
+            node = of_source.positions.get(index)
         epoch, ours = self._state.epoch, node == self._state.me.id
         if node is None or shards.is_gated(key) or (ours and shards.is_gated(source_key)):
             done(Result.NETWORK_ERROR, None)

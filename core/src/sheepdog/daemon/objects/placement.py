@@ -14,10 +14,11 @@ from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.schemes import scheme_for, unit_of
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes, vid_of
+from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, is_data, object_bytes, vid_of
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import follows_layout
 
 CACHE_MAX = 1 << 16
 
@@ -29,17 +30,19 @@ class ReplicaNodes(NamedTuple):
 
     nodes: tuple[Node, ...]
     ids: tuple[NodeId, ...]
+    positions: Mapping[int, NodeId]  # in order; the position of a vacant erasure-coded shard is left out
     position: int  # of this sheep, or -1
     others: tuple[NodeId, ...]
     links: tuple[PeerLink, ...]
     replica_set: frozenset[PeerLink]  # equal for the same other nodes, in whatever order
 
     @classmethod
-    def of(cls, nodes: tuple[Node, ...], me: NodeId, peers: PeerPool) -> ReplicaNodes:
-        ids = tuple(node.id for node in nodes)
+    def of(cls, placed: Mapping[int, Node], me: NodeId, peers: PeerPool) -> ReplicaNodes:
+        positions = {at: node.id for at, node in placed.items()}
+        ids, own = tuple(positions.values()), next((at for at, node in positions.items() if node == me), -1)
         others = tuple(node for node in ids if node != me)
         links = tuple(map(peers.link, others))
-        return cls(nodes, ids, ids.index(me) if me in ids else -1, others, links, frozenset(links))
+        return cls(tuple(placed.values()), ids, positions, own, others, links, frozenset(links))
 
 
 class Placement:
@@ -57,6 +60,7 @@ class Placement:
         "placed_as",
         "placing",
         "policy",
+        "positions",
         "primary",
         "primary_link",
         "replica",
@@ -85,7 +89,7 @@ class Placement:
         self.replica = ShardKey(oid, REPLICA)  # the key of a replica
         self.placing = placing
         self.placed_as = placing.placement_oid(oid)  # equal for objects that are always placed together
-        _, self.replica_nodes, self.index, self.others, self.links, self.replica_set = replica_nodes
+        _, self.replica_nodes, self.positions, self.index, self.others, self.links, self.replica_set = replica_nodes
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
@@ -94,7 +98,7 @@ class Placement:
         self.shard_bytes = bytes_ if scheme.identical else scheme.shard_bytes(striped_bytes)  # of each shard's file
         self.local = self.index >= 0  # a shard belongs here
         self.primary = self.replica_nodes[0] if self.replica_nodes else None
-        self.here = self.index == 0  # we are the primary
+        self.here = self.index == 0 or (self.index == 1 and 0 not in self.positions)  # we are the primary
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
         self.short = len(self.replica_nodes) < scheme.shards and ring.zones < scheme.shards  # too few zones
@@ -104,6 +108,16 @@ class Placement:
         """The nodes of the object under another ring, and with ``copies`` for another number of replicas."""
         nodes = self.placing.nodes_of(ring, self.replica.oid, copies or self.copies, self.policy)
         return tuple(node.id for node in nodes)
+
+    def positions_in(self, ring: Ring) -> dict[int, NodeId]:
+        """As ``positions``, under another ring."""
+        return {at: node.id for at, node in self.placing.positions_of(ring, self.replica.oid, self.copies, self.policy)}
+
+    @property
+    def is_on_layout(self) -> bool:
+        """Whether the layout of the epoch places the object (``model.vacancies``)."""
+        zones = self.ring.layout_zones
+        return bool(zones) and is_data(self.replica.oid) and follows_layout(self.policy, zones)
 
 
 class PlainObjects(dict[int, Placement | None]):
@@ -145,9 +159,8 @@ class Placer:
         self._scheme_of = scheme_of
         self._ring: Ring | None = None
         self._cache: dict[int, tuple[Placement, tuple[int, ...]]] = {}
-        self._replica_nodes: dict[
-            tuple[int, ...], ReplicaNodes
-        ] = {}  # by the identities of the nodes, which the value keeps
+        # By the identities of the nodes, which the value keeps, and by their positions if these may have a gap.
+        self._replica_nodes: dict[tuple[int, ...], ReplicaNodes] = {}
         self._plain = PlainObjects(self, state.ring, state.vdis)
 
     def placement(self, oid: int, copies: int = 0, policy: int = 0) -> Placement:
@@ -177,9 +190,13 @@ class Placer:
             policy = 0
         scheme = scheme_for(oid, self._scheme_of(policy, copies), unit_shift)
         nodes = placing.nodes_of(ring, oid, scheme.shards, policy)
-        replica_nodes = self._replica_nodes.get(identities := tuple(map(id, nodes)))
+        identities = tuple(map(id, nodes))
+        if policy and ring.layout_zones:
+            identities += tuple(at for at, _ in placing.positions_of(ring, oid, scheme.shards, policy))
+        replica_nodes = self._replica_nodes.get(identities)
         if replica_nodes is None:
-            replica_nodes = self._replica_nodes[identities] = ReplicaNodes.of(nodes, state.me.id, self._peers)
+            placed = dict(placing.positions_of(ring, oid, scheme.shards, policy))
+            replica_nodes = self._replica_nodes[identities] = ReplicaNodes.of(placed, state.me.id, self._peers)
         # Every shard has the size of a data object's shard, even for attributes, which are smaller.
         sizes = object_bytes(oid, shift), 1 << shift, unit_of(oid, unit_shift)
         made = Placement(oid, placing, ring, replica_nodes, scheme, *sizes)
@@ -203,7 +220,7 @@ class Placer:
                 one = self.placement(oid)
                 copies = min(one.copies, lowered.get(vid, one.copies)) if lowered and one.identical else one.copies
                 entry = known[oid >> VID_SHIFT] = vdis.schemes.get(vid), copies, one.identical, one.policy
-            for at, node in enumerate(vdis.placing.nodes_of(ring, oid, entry[1], entry[3])):
+            for at, node in vdis.placing.positions_of(ring, oid, entry[1], entry[3]):
                 if node.zone == zone and node.id == me:
                     return REPLICA if entry[2] else at
             return None

@@ -291,7 +291,7 @@ class Primary:
 
         placement.writes_well = False
         links = iter(placement.links)
-        for index in range(len(placement.replica_nodes)):
+        for index in placement.positions:
             if index == placement.index:
                 key = ShardKey(oid, REPLICA if placement.identical else index)
                 self.shards.remove(key, lambda result, _: fan.stored(gone(result)))

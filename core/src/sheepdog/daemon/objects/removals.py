@@ -130,8 +130,8 @@ class Removals:
         for placement, _ in batch:
             placement.writes_well = False
             oid, identical = placement.replica.oid, placement.identical
-            here.append(placement.replica if identical else ShardKey(oid, 0))
-            for index, link in enumerate(placement.links, 1):
+            here.append(placement.replica if identical else ShardKey(oid, placement.index))
+            for index, link in zip(list(placement.positions)[1:], placement.links, strict=True):
                 elsewhere.setdefault(link, []).append((oid, REPLICA if identical else index))
 
         def finish(result: int) -> None:

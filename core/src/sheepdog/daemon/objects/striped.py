@@ -83,7 +83,7 @@ class Striped:
 
     def _read(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone, *, compute: bool) -> None:
         unit = placement.unit_bytes
-        if not unit or placement.short or not 0 < length <= unit - offset % unit:
+        if not unit or len(placement.positions) < placement.copies or not 0 < length <= unit - offset % unit:
             _StripedRead(self, oid, offset, length, placement, done, compute=compute).start()
             return
         (part,) = placement.scheme.plan_read(offset, length, range(placement.copies)) or ()
@@ -114,7 +114,7 @@ class Striped:
             placement.primary_link.request(message, self._state.epoch, answered)
             return
         found: list[Any] = []  # Any: the bytes on success
-        if self._primary.recovery.needs_resync(oid):
+        if self._needs_resync(oid, placement):
             done = self._primary.recovery.hurried(oid, done)
 
         def start(finish: Done) -> None:
@@ -142,12 +142,20 @@ class Striped:
 
             if placement.ring is not self._state.ring:
                 resolved(Result.OLD_NODE_VER)  # another primary may have a change under way, which must not be decided
-            elif not self._primary.recovery.needs_resync(oid):
+            elif not self._needs_resync(oid, placement):
                 resolved(0)  # all earlier changes are complete, and the queue holds back later ones
             else:
                 self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)
 
         self._primary.queues.enter(oid, start, lambda result: done(result, found[0] if found else None))
+
+    def _needs_resync(self, oid: int, placement: Placement) -> bool:
+        """As ``Recovery.needs_resync``, but an object whose nodes have only lost a follower needs none."""
+        recovery = self._primary.recovery
+        if not recovery.needs_resync(oid):
+            return False
+        has_stayed = placement.is_on_layout and 0 in placement.positions and recovery.is_layout_intact()
+        return not has_stayed or oid in self._primary.divergent.oids
 
     def read_alone(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
         """As ``read_computed``, as part of an exclusive change. The object must have no interrupted change."""
@@ -155,7 +163,7 @@ class Striped:
 
     def read_shard(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
         """Reads a range of one shard from its node."""
-        node = placement.replica_nodes[part.index]
+        node = placement.positions[part.index]
         if node == self._state.me.id and self._shards is not None:
             if self.undo.is_half_way(oid):
                 done(Result.NETWORK_ERROR, None)
@@ -176,7 +184,7 @@ class Striped:
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
-        if placement.here and self._primary.recovery.needs_resync(oid):
+        if placement.here and self._needs_resync(oid, placement):
             done = self._primary.recovery.hurried(oid, done)
         write = StripeWrite(offset, data, placement, done)
         # Only the last round can take the write. Joining an earlier one could overtake a removal, creation or lease.
@@ -234,7 +242,7 @@ class Striped:
                 done(MOVED)  # after a failed change, the next one would replace the records that roll it back
             return
         recovery = primary.recovery
-        if recovery.resyncer is None or not recovery.needs_resync(oid):
+        if recovery.resyncer is None or not self._needs_resync(oid, placement):
             self._write_whole(oid, round_, placement, done)
             return
 
@@ -331,7 +339,7 @@ class Striped:
 
             self.undo.introduce(strangers, introduced)
             return
-        shards = pieces_of(scheme, parts, changed)[: len(replica_nodes)]
+        shards = pieces_of(scheme, parts, changed)
         epoch = self._state.epoch
         shard_bytes = placement.shard_bytes
         fan = self._primary.fan_out(oid, placement, done)
@@ -343,7 +351,8 @@ class Striped:
         low_water = self._primary.divergent.low_water
         start = self.undo.start if placement.here else BORROWED
         links = iter(placement.links)
-        for index, pieces in enumerate(shards):
+        for index in placement.positions:
+            pieces = shards[index]
             ((offset, body),) = pieces if len(pieces) == 1 else ((0, pack_pieces(pieces)),)
             frees = discards and (changed is None or (len(body) > 0 and bytes(body) == bytes(len(body))))
             if index != placement.index:
@@ -548,7 +557,7 @@ class _StripedRead:
 
     def start(self) -> None:
         scheme = self._placement.scheme
-        available = [index for index in range(len(self._placement.replica_nodes)) if index not in self._bad]
+        available = [index for index in self._placement.positions if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None:
             reasons = [reason for reason in self._bad.values() if reason != Result.NO_OBJ]
@@ -584,7 +593,7 @@ class _StripedRead:
         if self._left:
             return
         scheme = self._placement.scheme
-        available = [index for index in range(len(self._placement.replica_nodes)) if index not in self._bad]
+        available = [index for index in self._placement.positions if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None or any(part not in self._parts for part in plan):
             self.start()

@@ -57,7 +57,9 @@ from sheepdog.daemon.storage.strip_memory import (
     unpack_nodes,
 )
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
+from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.node import NodeId
+from sheepdog.model.vacancies import follows_layout
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import UndoDecision, UndoHello, UndoQuery
 from sheepdog.wire.results import Result
@@ -292,6 +294,15 @@ class ShardUndo:
         self._preparing.pop(oid, None)
         self.memory.drop(oid)
 
+    def release(self, key: ShardKey) -> bool:
+        """Drops the record of a standby shard that is about to change. False if it may still be rolled back."""
+        record = self.memory.records.get(key.oid)
+        if record is None or record.key != key:
+            return True
+        if is_complete := self.memory.is_obsolete(record):
+            self.memory.drop(key.oid)
+        return is_complete
+
     def state_of(self, oid: int, asked: int) -> bytes:
         """The response to STRIP_STATE. It stays true, because a change that has no record yet is cancelled."""
         self._preparing.pop(oid, None)
@@ -346,7 +357,7 @@ class ShardUndo:
 
         :param need: the number of shards that suffice to compute the object.
         """
-        Resolve(self, oid, need, done).start(self.members())
+        Resolve(self, oid, need, done).start(self.members(oid))
 
     def hand_over(self, oid: int, replica_nodes: Iterable[NodeId], done: Callable[[int], None]) -> None:
         """As ``resolve``, and all nodes drop their records of the object, so that another sheep may order it.
@@ -373,9 +384,14 @@ class ShardUndo:
         """The epoch that queries and decisions carry."""
         return self._state.epoch
 
-    def members(self) -> list[NodeId]:
-        """All nodes that may have a record, even a member whose disks are now too small to get any object."""
-        return [node.id for node in self._state.ring.with_disks]
+    def members(self, oid: int) -> list[NodeId]:
+        """All nodes that may have a record, even a member whose disks are now too small to get any object.
+
+        A node whose position is vacant counts as absent, because it may be sick, and serves no shard of the object.
+        """
+        ring, (_, policy, *_) = self._state.ring, self._state.vdis.schemes.get(vid_of(oid)) or (0, 0)
+        is_on_layout = policy and is_data(oid) and follows_layout(policy, ring.layout_zones)
+        return [node.id for node in ring.with_disks if not (is_on_layout and node.id in ring.vacancies.vacant)]
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         """Queries the undo record that ``node`` has of the object."""

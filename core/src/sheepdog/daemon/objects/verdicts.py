@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
@@ -81,13 +81,13 @@ def best_of(inspections: Mapping[T, Inspection], *, by_majority: bool = False) -
 
 
 def judge_shards(
-    scheme: RedundancyScheme, parts: Mapping[int, Buffer], right: Set[int], count: int
+    scheme: RedundancyScheme, parts: Mapping[int, Buffer], right: Set[int], indexes: Iterable[int]
 ) -> dict[int, Buffer] | None:
     """The right content of each wrong or missing shard, or ``None`` if it is unclear which are wrong.
 
     :param parts: the shards that are not known to be wrong, by index.
     :param right: the indexes of those whose checksums are right.
-    :param count: how many shards there should be.
+    :param indexes: of the shards that there should be.
     """
     need = scheme.shards_to_read
     checked = {index: parts[index] for index in right}
@@ -111,9 +111,9 @@ def judge_shards(
         if len(suspects) != 1:
             return None
         base = {index: shard for index, shard in parts.items() if index != suspects[0]}
-    whole = _rebuilt(scheme, base, count)
+    whole = _rebuilt(scheme, base, scheme.shards)
     return {
-        index: shard for index, shard in enumerate(whole) if index not in parts or bytes(parts[index]) != bytes(shard)
+        index: whole[index] for index in indexes if index not in parts or bytes(parts[index]) != bytes(whole[index])
     }
 
 

@@ -119,7 +119,7 @@ class Batches:
         """Fetches and stores those of the missing shards that fit into batches, and returns them."""
         generation, stored = self._shared.generation, list[ShardKey]()
         placements = ((key, self._placer.placement(key.oid)) for key in keys)
-        wanted = ((key, one) for key, one in placements if one.local or self._shared.standby.takes(key.oid))
+        wanted = ((key, one) for key, one in placements if one.local or self._shared.standby.takes(key))
         sources = {key: one.others for key, one in wanted if one.identical and one.others}
 
         async def fetch_from(node: NodeId, left: list[ShardKey]) -> None:

@@ -1,18 +1,23 @@
-"""Copies single blocks from serving replicas into standby replicas, for many objects with one request."""
+"""Copies single blocks from serving nodes into standby shards, for many objects with one request.
+
+The blocks of an erasure-coded shard that no node serves are computed from those of D others (see ``standby_shards``).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.patching import shard_from
 from sheepdog.daemon.recovery.peer_queries import Ask, ChangedBlocksQuery
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.runtime.awaiting import each
@@ -23,9 +28,54 @@ from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
 
 
+@dataclass(slots=True)
+class _Object:
+    """The changed blocks of one object, while they are being collected.
+
+    :param wanted: the indexes of its standby shards.
+    :param parts: by shard index, the content of each run of blocks.
+    """
+
+    placement: Placement
+    blocks: int
+    wanted: set[int] = field(default_factory=set)
+    parts: dict[int, list[bytes]] = field(default_factory=dict)
+    asked: set[NodeId] = field(default_factory=set)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the parts suffice for all wanted shards."""
+        return not self.blocks or self.wanted <= self.parts.keys() or len(self.parts) >= self._needed
+
+    @property
+    def _needed(self) -> int:
+        return self.placement.scheme.shards_to_read
+
+    def next_sources(self) -> list[tuple[NodeId, int]]:
+        """The nodes to ask now, each with the index of its shard."""
+        if self.is_complete:
+            return []
+        served = zip(self.placement.replica_nodes, indexes(self.placement), strict=True)
+        left = [(node, index) for node, index in served if node not in self.asked]
+        direct = [(node, index) for node, index in left if index in self.wanted]
+        is_served = self.wanted - self.parts.keys() <= {index for _, index in direct}
+        chosen = (direct if is_served else left)[: self._needed - len(self.parts)]
+        self.asked.update(node for node, _ in chosen)
+        return chosen
+
+    def runs_of(self, index: int) -> Iterator[tuple[int, Buffer]]:
+        """The offset and the content of each run in that shard."""
+        for number, (offset, _) in enumerate(_runs(self.blocks)):
+            parts = {at: runs[number] for at, runs in self.parts.items()}
+            yield offset, parts[index] if index in parts else shard_from(self.placement.scheme, parts, index)
+
+
 @dataclass(eq=False, repr=False)
 class BlockCopier:
-    """Sends and answers these requests, on a node that has a store."""
+    """Sends and answers these requests, on a node that has a store.
+
+    :param _release: is ``ShardUndo.release``.
+    """
 
     _state: SheepState
     _placer: Placer
@@ -33,21 +83,27 @@ class BlockCopier:
     _pace: Pace
     _executor: Executor
     _ask: Ask
+    _release: Callable[[ShardKey], bool]
 
     async def copy(self, blocks: Mapping[ShardKey, int], *, urgent: bool) -> set[ShardKey]:
-        """Durably copies these blocks of each replica, and returns the replicas that have got all of them.
+        """Durably copies these blocks of each shard, and returns the shards that have got all of them.
 
+        :param blocks: the same ones for all shards of an object.
         :param urgent: requests wait for it. Otherwise it keeps to the rate that the guests allow.
         :raises SheepdogError: the store has failed, or no node answers and it is not urgent.
         """
-        found: dict[ShardKey, list[bytes]] = {}
-        sources = {key: self._placer.placement(key.oid).others for key in blocks}
+        objects: dict[int, _Object] = {}
+        for key, bitmap in blocks.items():
+            placement = self._placer.placement(key.oid)
+            if placement.identical or (placement.scheme.field_polynomial and self._release(key)):
+                objects.setdefault(key.oid, _Object(placement, bitmap)).wanted.add(key.index)
         failure: SheepdogError | None = None
 
         async def ask(node: NodeId, keys: list[ShardKey]) -> None:
             nonlocal failure
+            query = ChangedBlocksQuery(epoch, keys, [objects[key.oid].blocks for key in keys])
             try:
-                answer = await self._ask(node, ChangedBlocksQuery(epoch, keys, [blocks[key] for key in keys]))
+                answer = await self._ask(node, query)
             except SheepdogError as error:
                 failure = error
                 return
@@ -55,52 +111,54 @@ class BlockCopier:
                 self._pace.source_busy()
             for key, runs in zip(keys, messages.sequence(answer, "runs"), strict=True):
                 if runs is not None:
-                    found[key] = runs
+                    objects[key.oid].parts[key.index] = runs
                     self._pace.received(sum(map(len, runs)))
 
         epoch = self._state.epoch
-        counted = await self._pace.wait_turn(0) if blocks and not urgent else None
+        counted = await self._pace.wait_turn(0) if objects and not urgent else None
         try:
-            while epoch == self._state.epoch and (left := [key for key in blocks if key not in found and sources[key]]):
+            while epoch == self._state.epoch:
                 by_node: dict[NodeId, list[ShardKey]] = {}
-                for key in left:
-                    by_node.setdefault(sources[key][0], []).append(key)
-                    sources[key] = sources[key][1:]
+                for oid, one in objects.items():
+                    for node, index in one.next_sources():
+                        by_node.setdefault(node, []).append(ShardKey(oid, index))
+                if not by_node:
+                    break
                 await each({node: partial(ask, node, keys) for node, keys in by_node.items()})
         finally:
             if counted is not None:
                 self._pace.over(counted)
+        found = [ShardKey(oid, index) for oid, one in objects.items() if one.is_complete for index in one.wanted]
         if not urgent and len(found) < len(blocks) and (failure or epoch != self._state.epoch):
             raise failure or RequestError("the epoch changed", result=Result.OLD_NODE_VER)
         written: set[ShardKey] = set()
         if found:
-            await self._writer.in_queues(list(found), lambda keys: written.update(self._write(keys, blocks, found)))
+            await self._writer.in_queues(found, lambda keys: written.update(self._write(keys, objects)))
         return written
 
-    def _write(
-        self, keys: list[ShardKey], blocks: Mapping[ShardKey, int], found: Mapping[ShardKey, list[bytes]]
-    ) -> list[ShardKey]:
+    def _write(self, keys: list[ShardKey], objects: Mapping[int, _Object]) -> list[ShardKey]:
         store, written = self._writer.shards.store, []
         for key in keys:
             with suppress(ObjectNotFound, StoreFull):
-                for (offset, _), data in zip(_runs(blocks[key]), found[key], strict=True):
+                for offset, data in objects[key.oid].runs_of(key.index):
                     if any(data):
                         store.write(key, data, offset_bytes=offset, durable=False)
-                    elif data:
+                    elif len(data):
                         store.discard(key, offset_bytes=offset, length_bytes=len(data), durable=False)
                 written.append(key)
         store.sync(written)
         return written
 
     async def answer(self, query: ChangedBlocksQuery) -> Fields:
-        """For each replica the content of its runs of blocks, or ``None`` unless it is served here, and verified.
+        """For each shard the content of its runs of blocks, or ``None`` unless it is served here, and verified.
 
         :raises RequestError: AGAIN, this node is in another epoch.
         """
         shards = self._writer.shards
         if not self._state.serving or query.epoch != self._state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
-        served = {key for key in query.keys if self._placer.placement(key.oid).local and not shards.is_gated(key)}
+        locate = self._placer.locator(self._state.ring)
+        served = {key for key in query.keys if locate(key.oid) == key.index and not shards.is_gated(key)}
         asked = zip(query.keys, query.blocks, strict=False)
         runs = await self._executor.run(
             lambda: [_read(shards.store, key, blocks) if key in served else None for key, blocks in asked]

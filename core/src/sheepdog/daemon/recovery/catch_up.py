@@ -1,11 +1,13 @@
-"""Brings the standby replicas of this node up to date, block by block, while no guest waits for them.
+"""Brings the standby shards of this node up to date, block by block, while no guest waits for them.
 
 In each *round*, the node asks all serving nodes which blocks have changed (``block_record``), and copies those. A
-replica that has changed as a whole is marked stale and fetched again, which transfers its differences. The rounds get
-shorter, and continue until the layout ends. In that epoch, requests for the standby replicas wait for one last round.
+shard that has changed as a whole is marked stale and fetched again. The rounds get shorter, and continue until the
+layout ends. In that epoch, requests for the standby shards wait for one last round. That round marks the changed
+erasure-coded shards stale, because their sources are changing places. The primaries then resync them by block.
 
-Every change reaches nodes in two zones, so the records of one zone may be missing. With more, or after a restart, the
-node marks all its standby replicas stale.
+Every acknowledged change alters shards in two zones, so the records of one zone may be missing. With more, or after a
+restart, the node marks all its standby shards stale. A source that fails may have had a write that no other node has,
+so the node repeats what it has copied since that source's last answer.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from functools import partial
 import anyio
 
 from sheepdog.contracts.services import Clock, Executor
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.recovery.block_copier import BlockCopier
 from sheepdog.daemon.recovery.block_record import WHOLE, Changes, add_changes
@@ -80,19 +82,21 @@ class CatchUp:
 
     # ---- the beginning
 
-    def keep(self, valid: int, since: int, recent: Iterable[int]) -> None:
-        """Puts all replicas on standby, on a node that has returned or is sick. The caller saves the progress.
+    def keep(self, valid: int, since: int, recent: Iterable[int], zones: int) -> None:
+        """Puts all shards on standby, on a node that has returned or is sick. The caller saves the progress.
 
         :param valid: the last epoch in which the node has served them.
         :param since: the records have to cover the epochs after this one.
         :param recent: the objects in which they may have changes that no other node has.
+        :param zones: of the layout.
         """
-        self._begin(valid, since)
-        self._standby.begin(NOWHERE)
+        self._begin(valid, since, zones)
+        self._standby.begin(NOWHERE, zones)
         self._behind = dict.fromkeys(recent, WHOLE)
 
-    def _begin(self, valid: int, since: int) -> None:
-        self._shared.notes.progress.standby = valid
+    def _begin(self, valid: int, since: int, zones: int) -> None:
+        progress = self._shared.notes.progress
+        progress.standby, progress.standby_zones = valid, zones
         self._sources, self._behind = ChangeSources(self._state, self._ask, since), {}
         self._rounds_left = ROUNDS_MAX
 
@@ -104,9 +108,9 @@ class CatchUp:
                 ring, sources = state.ring, ChangeSources(state, self._ask, 0)
                 if not await sources.pull(lambda _: None) or ring is not state.ring or not state.serving:
                     return False
-                self._begin(state.epoch - 1, 0)
+                self._begin(state.epoch - 1, 0, ring.layout_zones)
                 self._sources = sources
-                standby.begin(ring)
+                standby.begin(ring, ring.layout_zones)
                 await self._shared.save(self._executor)
             self._follow_soon()
             return bool(standby) and not standby.is_due
@@ -115,7 +119,7 @@ class CatchUp:
         """Takes over what an earlier process has left on standby."""
         if self._shared.notes.progress.standby and not self._standby:
             self._sources = None
-            self._standby.begin(NOWHERE)
+            self._standby.begin(NOWHERE, self._shared.notes.progress.standby_zones)
             self._standby.lose()
 
     # ---- rounds
@@ -157,7 +161,7 @@ class CatchUp:
                 self._rounds_left = 0  # more rounds are of no use
                 return
             missing = await self._apply(list(self._behind))
-        wanted = (key for key in missing if key not in self._missing.todo and self._standby.takes(key.oid))
+        wanted = (key for key in missing if key not in self._missing.todo and self._standby.takes(key))
 
         async def fetch() -> None:
             for key in wanted:
@@ -171,7 +175,14 @@ class CatchUp:
 
     async def _pull(self) -> bool:
         """Adds the new changes to ``_behind``. False if too many records are missing."""
-        return self._sources is not None and await self._sources.pull(partial(add_changes, self._behind))
+        sources, standby, add = self._sources, self._standby, partial(add_changes, self._behind)
+        if sources is None:
+            return False
+        copied, arriving = standby.take_copied(), [key for key in self._shards.changing() if key in standby]
+        is_complete = await sources.pull(add)
+        if sources.lacks_source:
+            add([*copied.items(), *standby.take_copied().items(), *((key.oid, WHOLE) for key in arriving)])
+        return is_complete
 
     async def _apply(self, oids: Sequence[int], *, last: bool = False) -> list[ShardKey]:
         """Applies the changes of these objects. Returns those that the node lacks now, and has not lacked before.
@@ -184,21 +195,23 @@ class CatchUp:
         for batch in _batches(oids, behind):
             if not last and not self._may_follow():
                 break
-            keys = [key for oid in batch if (key := ShardKey(oid)) in standby]
-            # A fetch that is under way may have read the replica before the change.
+            keys = [key for oid in batch for key in standby.keys_of(oid)]
+            # A fetch that is under way may have read the shard before the change.
             busy = {key for key in keys if shards.busy(key) or (not last and self._is_being_fetched(key))}
             here = await self._executor.run(partial(shards.store.existing, keys))
             here, later = (here | busy, set()) if last else (here - busy, busy)
-            patches = {key: behind[key.oid] for key in keys if key in here and behind[key.oid] != WHOLE}
+            patchable = (key for key in keys if key in here and (key.index == REPLICA or not last))
+            patches = {key: behind[key.oid] for key in patchable if behind[key.oid] != WHOLE}
             blocks_left -= sum(blocks.bit_count() for blocks in patches.values()) if last else 0
             patched = await self._copier.copy(patches, urgent=last) if blocks_left >= 0 else set()
+            for key in patched:
+                standby.copied(key, patches[key])
             if outdated := [key for key in keys if key in here and key not in patched]:
                 await self._marker.retire_keys(outdated, self._shared.notes.progress.standby)
             done = [key for key in keys if key not in later and key not in patched]
             missing += (key for key in done if key in here or behind[key.oid] == WHOLE)
-            for oid in batch:
-                if ShardKey(oid) not in later:
-                    del behind[oid]
+            for oid in set(batch).difference(key.oid for key in later):
+                del behind[oid]
         return missing
 
     def _is_being_fetched(self, key: ShardKey) -> bool:
@@ -225,7 +238,7 @@ class CatchUp:
             await self._end()
 
     async def give_up(self) -> None:
-        """Marks all standby replicas stale, on a node that is no member.
+        """Marks all standby shards stale, on a node that is no member.
 
         :raises SheepdogError: as ``finish``.
         """
@@ -240,10 +253,10 @@ class CatchUp:
         if standby.is_lost:
             if self._sources is None:  # an earlier process has begun the standby
                 if (ring := await self._ring_of(progress.retired)) is not None:
-                    standby.begin(ring)
+                    standby.begin(ring, progress.standby_zones)
                 else:  # replicas that it has served may then get too old an epoch
                     progress.lossy = max(progress.lossy, self._state.epoch)
-            logger.info("the standby replicas may have missed any write, and are compared with the others")
+            logger.info("the standby shards may have missed any write, and are compared with the others")
             await self._marker.retire(lambda key: progress.standby if key in standby else None)
         else:
             await self._executor.run(self._shards.store.sync_stale)

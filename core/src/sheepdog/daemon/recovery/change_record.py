@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.recovery.block_record import WHOLE, BlockRecord, blocks_of
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
@@ -31,7 +32,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import REPLICAS_MIN
+from sheepdog.model.vacancies import REPLICAS_MIN, follows_layout
 
 GROUPS_MAX = 1 << 14  # of all epochs together; they take 4 MiB, and cover 64 TiB of volumes
 EPOCHS_MAX = 256
@@ -99,10 +100,13 @@ class ChangeRecord:
         state, present = self._state, {node.id for node in self._state.ring.storage}
         left = {node.id for node in before.storage} - present
         self._absent = left if before.vacancies.layout else (self._absent | left) - present
+        is_new = self._blocks is None
         if self._blocks is not None:
             self._cut(self._blocks)
         elif state.ring.vacancies.layout or (left and state.allows_vacancies):
             self._blocks, self._shards.written = BlockRecord(state.epoch), []
+        if self._blocks is not None and is_new:
+            self._blocks.add((oid, WHOLE) for oid in self.unfinished())  # these may still be rolled back
         if self._blocks is not None and left:
             # The node that has left may lack a write that it has not confirmed, or that it has only cached.
             self._blocks.add((oid, WHOLE) for oid in (recent if state.flushed_volumes else self.unfinished()))
@@ -117,7 +121,7 @@ class ChangeRecord:
     def _collect(self) -> None:
         epochs, changed, written = self._epochs, self._shards.changed, self._shards.written
         if self._blocks is not None and written is not None:
-            self._blocks.add((oid, WHOLE) for oid in changed)
+            self._blocks.add((oid, WHOLE) for oid in changed if ShardKey(oid) not in self._shared.standby)
             self._blocks.add((oid, blocks_of(offset, length)) for oid, offset, length in written)
             changed.update(oid for oid, _, _ in written)
             written.clear()
@@ -134,8 +138,8 @@ class ChangeRecord:
         """The objects that have changed after the epoch ``since``. ``changed`` is left out if the record cannot tell.
 
         ``nodes`` has the storage nodes of that epoch and of all later ones, each with its zone. ``redundant`` says that
-        no object has had all its shards in one zone while another zone had a storage node. ``standby`` says that the
-        asker can expect a layout when it joins.
+        no object has had all its shards in one zone while another zone had a storage node. ``standby`` has the zones of
+        the layout that the asker can expect when it joins, or 0. ``coded`` says that an erasure code would follow it.
         """
         state, since = self._state, query.since
         self._collect()
@@ -143,12 +147,14 @@ class ChangeRecord:
         if not usable or self._epochs[since].lowered or query.ctime != self._ctime:
             return {"epoch": state.epoch}
         rings = {epoch: one.ring for epoch, one in self._epochs.items() if epoch >= since}
+        zones = state.ring.layout_zones or state.ring.zones
         return {
             "epoch": state.epoch,
             "changed": self._changed_after(since),
             "nodes": sorted({(node.id.text, node.zone) for ring in rings.values() for node in ring.storage}),
             "redundant": 1 not in state.widths and not any(ring.classes for ring in rings.values()),
-            "standby": state.allows_vacancies and state.ring.zones >= REPLICAS_MIN,
+            "standby": zones if state.allows_vacancies and zones >= REPLICAS_MIN else 0,
+            "coded": any(policy and follows_layout(policy, zones) for policy in state.vdis.policies),
         }
 
     def _changed_after(self, since: int) -> Bitmaps:

@@ -37,6 +37,9 @@ class ChangeSources:
         self._from_now = not since
         self._needed: dict[str, int] = {}  # the zones of the nodes that have served since, by name
         self._positions: dict[str, tuple[int, int]] = {}  # by name: as ``since`` and ``after`` of a query
+        self._serving: set[str] = set()  # at the last pull
+        self.lacks_source = False
+        """A node that blocks may have come from has not answered the last ``pull``."""
 
     async def pull(self, add: Add) -> bool:
         """Passes all new changes to ``add``. Returns False if nodes of several zones cannot tell theirs.
@@ -46,11 +49,16 @@ class ChangeSources:
         state, me = self._state, self._state.me.id
         serving = state.ring.vacancies.serving
         self._needed |= {node.id.text: node.zone for node in serving}
-        members = [node for node in state.ring.with_disks if node.id != me]
+        is_serving = me.text in self._serving or any(node.id == me for node in serving)
+        # This node may serve one erasure-coded shard of an object, and have another on standby.
+        members = [node for node in state.ring.with_disks if node.id != me or is_serving]
         asked = [node for node in members if node.id.text in self._needed or (node.vnodes and not self._positions)]
         answered = await each({node.id.text: partial(self._pull_from, node, add) for node in asked})
         is_first, self._from_now = self._from_now, False
-        silent = {zone for name, zone in self._needed.items() if name != me.text and not answered.get(name)}
+        sources, self._serving = self._serving, {node.id.text for node in serving}
+        self.lacks_source = not all(map(answered.get, sources | self._serving))
+        needed = {name: zone for name, zone in self._needed.items() if name != me.text or is_serving}
+        silent = {zone for name, zone in needed.items() if not answered.get(name)}
         return any(answered.values()) and len(silent) <= (0 if is_first else 1)
 
     async def _pull_from(self, node: Node, add: Add) -> bool:

@@ -54,7 +54,8 @@ class Completion:
     @property
     def is_filled(self) -> bool:
         """Whether all members have announced that they are ready for the end of the layout."""
-        return self._finished.get(self._state.epoch, set()).issuperset(member.id for member in self._state.ring.nodes)
+        done, members = self._finished.get(self._state.epoch, ()), self._state.ring.nodes
+        return len(done) >= len(members) and all(member.id in done for member in members)
 
     async def finish(self) -> bool:
         """Ends a recovery that has nothing left to fetch. False means that more shards were listed."""
@@ -103,7 +104,7 @@ class Completion:
         if node in done or epoch == shared.progress.clean_epoch:
             self._causes.doubts += 1  # it has recovered again, and may have found objects that others lack
         done.add(node)
-        if epoch != state.epoch or len(done) < len(state.ring.nodes) or not self.is_filled:
+        if epoch != state.epoch or not self.is_filled:
             return
         if state.ring.vacancies.layout:
             return  # its objects may lack replicas, so it never becomes clean

@@ -92,8 +92,8 @@ class Deferral:
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()
-            replica_nodes = self._placer.placement(key.oid).replica_nodes_in(ring)
-            if me not in (replica_nodes if key.index == REPLICA else replica_nodes[key.index : key.index + 1]):
+            positions = self._placer.placement(key.oid).positions_in(ring)
+            if me not in (positions.values() if key.index == REPLICA else (positions.get(key.index),)):
                 found.add(key)
         return found
 

@@ -203,9 +203,11 @@ class Finder(Asker):
                     continue
                 found.doubtful, found.since = True, found.since or older
                 break
-            replica_nodes, later = placement.replica_nodes_in(ring), ring
+            positions, later = placement.positions_in(ring), ring
+            replica_nodes = positions.values()
             if not replica and older < epoch:
-                away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
+                absent_then = present.difference(node.id for node in ring.with_disks) | ring.vacancies.vacant
+                away |= dict.fromkeys(absent_then, older)
             if clean_epoch and older < clean_epoch and not found.parts:
                 if fellows is None:
                     last = await self.ring(clean_epoch)
@@ -214,7 +216,7 @@ class Finder(Asker):
                 if any(node in fellows or clean_epoch_of.get(node.text, 0) > older for node in replica_nodes):
                     continue
             proved = len(replica_nodes) < need  # too few for any change of an erasure-coded object
-            turns = sorted(enumerate(replica_nodes), key=lambda pair: -away.get(pair[1], epoch))
+            turns = sorted(positions.items(), key=lambda pair: -away.get(pair[1], epoch))
             for turn, (position, node) in enumerate(turns):
                 index, is_deferred = REPLICA if replica else position, turn >= len(replica_nodes)
                 if is_deferred and (trouble is not None or found.corrupt):
@@ -330,6 +332,4 @@ class Finder(Asker):
 
 def indexes(placement: Placement) -> Sequence[int]:
     """The shard indexes of an object on its current replica nodes, in their order."""
-    return (
-        (REPLICA,) * len(placement.replica_nodes) if placement.scheme.identical else range(len(placement.replica_nodes))
-    )
+    return (REPLICA,) * len(placement.positions) if placement.scheme.identical else tuple(placement.positions)

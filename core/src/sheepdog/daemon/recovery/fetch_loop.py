@@ -94,8 +94,8 @@ class FetchLoop:
 
     async def _begin_standby(self, deferred: Set[ShardKey]) -> bool:
         """Prepares for the replicas that this node is about to fetch and not to serve. False means retry."""
-        is_wanted = self._shared.standby.is_wanted
-        is_needed = any(key not in deferred and is_wanted(key.oid) for key in self._missing.todo)
+        wanted = self._shared.standby.wanted
+        is_needed = any(key not in deferred and wanted(key.oid) == key.index for key in self._missing.todo)
         return not is_needed or self._catch_up is None or await self._catch_up.begin()
 
     async def _await_end_of_layout(self, changes: int) -> None:

@@ -68,6 +68,7 @@ class Listed:
     groups: Bitmaps = field(default_factory=dict)
     each: list[Bitmaps] = field(default_factory=list)  # ``groups`` of each member
     live: Bitmaps = field(default_factory=dict)  # of this node only
+    live_shards: dict[int, Bitmaps] = field(default_factory=dict)  # its erasure-coded part, by index
     lacking: set[NodeId] = field(default_factory=set)  # the members that may be missing objects themselves
 
     def add(self, other: Listed) -> Listed:
@@ -76,6 +77,12 @@ class Listed:
         self.each += other.each
         add_to(self.groups, other.groups)
         return self
+
+    def separate_shards(self) -> set[ShardKey]:
+        """Takes the erasure-coded objects out of ``live``, and returns their shards."""
+        for group in {group for groups in self.live_shards.values() for group in groups}:
+            del self.live[group]
+        return {ShardKey(oid, index) for index, groups in self.live_shards.items() for oid in all_oids(groups)}
 
 
 class Survey(NamedTuple):
@@ -103,14 +110,14 @@ class Lister:
         executor: Executor,
         met: Callable[[NodeId, int], None],
         ask: Ask | None = None,
-        is_wanted: Callable[[int], bool] = lambda _: False,
+        wanted: Callable[[int], int | None] = lambda _: None,
     ) -> None:
         """
         :param met: ``met(node, epoch)`` is called when a member has answered under that epoch.
         :param ask: without it, no inventories are used.
-        :param is_wanted: whether this node is to have a standby replica of the object.
+        :param wanted: returns the index of the standby shard that this node is to have of an object.
         """
-        self._is_wanted = is_wanted
+        self._wanted = wanted
         self._ask = ask
         self._state = state
         self._peers = peers
@@ -142,6 +149,8 @@ class Lister:
             if own is None:
                 return None
             here, stored = set(), all_oids(own.groups)
+            if self._state.ring.layout_zones and own.live_shards:  # a node may serve one shard, and need another
+                here = await self._executor.run(own.separate_shards)
             wanted = await self.together(others.add(own), without=own.live)
         return Survey(
             await self.lacking(wanted, here, unwanted, others.each),
@@ -227,6 +236,8 @@ class Lister:
                     found.groups[group] = found.groups.get(group, 0) | bits
                     if own and version == LIVE and self._placer.has_form(ShardKey(group << SHIFT, index)):
                         found.live[group] = found.live.get(group, 0) | bits
+                        if index != REPLICA:
+                            add_to(found.live_shards.setdefault(index, {}), {group: bits})
             if answer["lacking"]:
                 found.lacking.add(node)
             if not (after := answer["next"]):
@@ -327,18 +338,19 @@ class Lister:
         """
         locate, ranks = self._placer.locator(self._state.ring), defaultdict[int, list[ShardKey]](list)
         group, needed, shards = -1, 0, list[int]()
+        has_layout = bool(self._state.ring.layout_zones)
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
-            if (index := locate(oid)) is None and self._is_wanted(oid):
-                index = REPLICA
-            if index is None or (key := ShardKey(oid, index)) in here or unwanted(oid):
+            indexes = (locate(oid), self._wanted(oid) if has_layout else None)
+            keys = [key for index in indexes if index is not None and (key := ShardKey(oid, index)) not in here]
+            if not keys or unwanted(oid):
                 continue
             if each and oid >> SHIFT != group:
                 group, needed = oid >> SHIFT, self._placer.placement(oid).scheme.shards_to_read
                 shards = [bitmaps[group] for bitmaps in each if group in bitmaps]
             spare = sum(bits >> (oid & INSIDE) & 1 for bits in shards) - needed
-            ranks[max(spare, 0) if is_data(oid) else -1].append(key)
+            ranks[max(spare, 0) if is_data(oid) else -1] += keys
         todo: dict[ShardKey, None] = {}
         for _, keys in sorted(ranks.items()):
             for first in range(0, len(keys), PART):

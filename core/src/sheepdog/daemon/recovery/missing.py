@@ -24,6 +24,7 @@ from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.standby_shards import StandbyShards
 from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
@@ -56,6 +57,7 @@ class Missing:
         references: ReferenceChecker,
         finder: Finder,
         salvage: Salvage | None,
+        standby_shards: StandbyShards,
         index: StaleIndex,
         state: SheepState,
         placer: Placer,
@@ -72,6 +74,7 @@ class Missing:
         self._references = references
         self._finder = finder
         self._salvage = salvage
+        self._standby_shards = standby_shards
         self._index = index
         self._state = state
         self._placer = placer
@@ -145,6 +148,7 @@ class Missing:
     def arrived(self, keys: Iterable[ShardKey]) -> None:
         """Takes the shards that a batch has recovered off the list."""
         for key in keys:
+            self._shared.standby.copied(key)
             self.todo.pop(key, None)
             self.no_room.pop(key, None)
         if not self.todo:
@@ -174,6 +178,8 @@ class Missing:
             result = error.result
         finally:
             with self._batcher:
+                if not result:
+                    self._shared.standby.copied(key)
                 self.no_room.pop(key, None)
                 if result == Result.NO_SPACE:
                     self.no_room[key] = None
@@ -203,10 +209,11 @@ class Missing:
         placement = self._placer.placement(oid)
         if self._shared.removed_here(oid):
             return Result.NO_OBJ
-        if not placement.local and not self._shared.standby.takes(oid):
+        is_standby = self._shared.standby.takes(key)
+        if not placement.local and not is_standby:
             return Result.OLD_NODE_VER
         if not placement.identical:
-            return await self._fetch_shard(oid, placement)
+            return await (self._standby_shards.make if is_standby else self._fetch_shard)(key, placement)
         key = ShardKey(oid)
         if newest and placement.object_bytes >= COMPARE_BYTES_MIN and await self._revive(key, placement, newest):
             return 0
@@ -267,16 +274,17 @@ class Missing:
         if not found.doubtful or self._references.heirless(key.oid):
             return Result.NO_OBJ
         if key not in self.in_vain:
-            why = "its remaining data is corrupt" if found.corrupt else "the nodes that may have it are absent"
+            absent = "the nodes that may have its newest version are absent, or have lost data"
+            why = "its remaining data is corrupt" if found.corrupt else absent
             logger.warning("cannot recover oid=%016x: %s", key.oid, why)
         self.in_vain[key] = None
         return Result.EIO
 
-    async def _fetch_shard(self, oid: int, placement: Placement) -> int:
+    async def _fetch_shard(self, key: ShardKey, placement: Placement) -> int:
         """Has the primary rebuild the erasure-coded shard."""
-        result = await result_of(self._batcher, lambda done: self.request_resync(oid, done))
+        result = await result_of(self._batcher, partial(self.request_resync, key.oid))
         if result == Result.EIO:
-            self.in_vain[ShardKey(oid, placement.index)] = None
+            self.in_vain[ShardKey(key.oid, placement.index)] = None
         return result
 
     async def _revive(self, key: ShardKey, placement: Placement, newest: int) -> bool:

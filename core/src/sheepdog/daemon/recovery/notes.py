@@ -71,7 +71,8 @@ class Progress:
     :param clean_epoch_of: by node, the last clean epoch of which it was a member. It had handed over all that it held
         before that epoch.
     :param disks: the directories that have stored objects. If one of them is absent, shards may be missing.
-    :param standby: if not 0, the node has standby replicas, which have all writes up to this epoch (``standby``).
+    :param standby: if not 0, the node has standby shards, which have all writes up to this epoch (``standby``).
+    :param standby_zones: the zones of the layout for which it has them.
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.
     """
@@ -85,6 +86,7 @@ class Progress:
     clean_epoch_of: dict[str, int] = field(default_factory=dict)
     lowered: list[list[int]] = field(default_factory=list)
     standby: int = 0
+    standby_zones: int = 0
 
     def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """In their order, the unchecked epochs before ``last``, and the lowered replica counts (by vid) up to it."""

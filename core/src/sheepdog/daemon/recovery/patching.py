@@ -95,10 +95,7 @@ class Patcher:
         if not _has_fingerprints(placement) or self._shared.needs_resync(oid):
             return False
         ask, scheme = self._finder.ask_fingerprints, placement.scheme
-        asked = {
-            at: partial(ask, node, ShardKey(oid, at), placement, LIVE)
-            for at, node in enumerate(placement.replica_nodes)
-        }
+        asked = {at: partial(ask, node, ShardKey(oid, at), placement, LIVE) for at, node in placement.positions.items()}
         try:
             have = {at: one.content for at, one in (await each(asked)).items() if one.content is not None}
         except SheepdogError:
@@ -111,9 +108,7 @@ class Patcher:
         if self._batches is None:
             return None if indexes else {}
         ask, field = self._batches.relative, placement.scheme.field_polynomial
-        answers = await each(
-            {at: partial(ask, placement.replica_nodes[at], ShardKey(oid, at), field) for at in indexes}
-        )
+        answers = await each({at: partial(ask, placement.positions[at], ShardKey(oid, at), field) for at in indexes})
         length = fingerprints.length_for(placement.shard_bytes)
         found = {at: one for at, one in answers.items() if one and len(one.fingerprints) == (length if one.oid else 0)}
         return found if len(found) == len(indexes) else None
@@ -128,7 +123,7 @@ class Patcher:
     ) -> Patches | None:
         scheme, ask = placement.scheme, self._finder.ask_fingerprints
         asked = {
-            index: partial(ask, placement.replica_nodes[index], ShardKey(oid, index), placement, version)
+            index: partial(ask, placement.positions[index], ShardKey(oid, index), placement, version)
             for index, version in versions.items()
         }
         answers = await each(asked)
@@ -138,7 +133,7 @@ class Patcher:
         size, found = placement.shard_bytes, Found()
         have |= {index: one.fingerprints or bytes(fingerprints.length_for(size)) for index, one in relatives.items()}
         for index in sorted(have.keys() - stale):
-            found.add(index, placement.replica_nodes[index], answers[index])
+            found.add(index, placement.positions[index], answers[index])
         if len(found.parts) < scheme.shards_to_read:
             clean_epoch, skip_own = self._shared.progress.clean_epoch, placement.index in stale
             found = await self._finder.find(

@@ -69,6 +69,7 @@ from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.standby_shards import StandbyShards
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
@@ -154,13 +155,18 @@ class Recovery:
         self._salvage = salvage = None
         if shards is not None and reader is not None and ask is not None:
             self._salvage = salvage = Salvage(state, shared, shards, index, reader, finder, references, executor, ask)
+
+        def release(key: ShardKey) -> bool:
+            return gateway().striped.undo.release(key)
+
+        standby_shards = StandbyShards(state, shared, finder, writer, executor, release)
         self.missing = missing = Missing(
-            shared, writer, references, finder, salvage, index, state, placer, peers, executor, batcher, spawn, pace,
-            causes.wake,
+            shared, writer, references, finder, salvage, standby_shards, index, state, placer, peers, executor, batcher,
+            spawn, pace, causes.wake,
         )  # fmt: skip
         self._lister = lister = Lister(
             state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask,
-            shared.standby.is_wanted,
+            shared.standby.wanted,
         )  # fmt: skip
 
         # The parts that only a node with a store has.
@@ -194,7 +200,7 @@ class Recovery:
         own_ring = partial(_ring_or_none, ring_of)
         self._copier = self._catch_up = catch_up = None
         if shards is not None and marker is not None and ask is not None:
-            self._copier = BlockCopier(state, placer, writer, pace, executor, ask)
+            self._copier = BlockCopier(state, placer, writer, pace, executor, ask, release)
             self._catch_up = catch_up = CatchUp(
                 state, shared, shards, marker, self._copier, missing, passes, own_ring, ask, executor, clock, spawn
             )
@@ -218,7 +224,7 @@ class Recovery:
         self.serve, self.point, self.patch = answers.serve, answers.point, writer.patch
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.read_remote, self.request_resync = missing.read_remote, missing.request_resync
-        self.needs_resync = shared.needs_resync
+        self.needs_resync, self.is_layout_intact = shared.needs_resync, shared.is_layout_intact
         self.throttle, self.set_throttle, self.hurried = pace.throttle, pace.set_throttle, pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
@@ -288,14 +294,15 @@ class Recovery:
             is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
             has_served = any(node.id == state.me.id for node in old_ring.storage) and self._marker.is_checked
             if lifted and is_sick and has_served and not self.shared.standby:
-                self._catch_up.keep(state.epoch - 1, state.epoch - 1, self._record.unfinished())
+                before = state.epoch - 1
+                self._catch_up.keep(before, before, self._record.unfinished(), state.ring.layout_zones)
         if self._marker is not None:
             self._marker.add(lifted=lifted)
             if self._marker.blocks:
                 self._spawn(self._runner.open_gate, self._marker)
         self._causes.add(old_ring, lifted)
         self._returning.served()
-        self.shared.generation += 1
+        self.shared.recovery_begins(old_ring, is_new_epoch=not self.lacking and lifted)
         self._deferral.members_changed(old_ring)
         self._run.begin()
         self._causes.wake()
@@ -431,7 +438,7 @@ class Recovery:
         return key in self.missing.todo or self.missing.under_way(key)
 
     def _release(self, key: ShardKey, done: Callable[[int], None]) -> None:
-        """Marks a standby replica stale."""
+        """Marks a standby shard stale."""
         work = partial(self.stale.retire, key, self.shared.notes.progress.standby)
         self._writer.shards.run_each([key], lambda keys: keys and work(), lambda result, _: done(result))
 

@@ -348,13 +348,14 @@ class Resyncer:
     async def _resync_shards(self, oid: int, placement: Placement) -> int:
         marked = oid in self._shared.divergent.oids
         there = await self._ask_replica_nodes(oid, placement, length=1)
-        if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.replica_nodes):
+        is_whole = not marked and sum(one.content is not None for one in there.values()) == len(placement.positions)
+        if is_whole and 0 in placement.positions:  # otherwise the former primary may have left a write unfinished
             return 0
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER  # another primary may have a write in flight, which we must not resolve
         # Shards from before and after an interrupted write do not fit together.
         result = await self._references.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
-        if result:
+        if result or is_whole:
             return result
         async with self._pace.alone(placement.placed_as, oid):
             return await self._restore_shards(oid, placement, there, marked=marked)
@@ -363,7 +364,7 @@ class Resyncer:
         patches = await self.patcher.plan(oid, placement, there)
         if patches is not None:
             pushes = {
-                at: partial(self._push_patch, placement.replica_nodes[at], ShardKey(oid, at), *patch, placement)
+                at: partial(self._push_patch, placement.positions[at], ShardKey(oid, at), *patch, placement)
                 for at, patch in patches.items()
             }
             result = _first_error(await each(pushes))
@@ -406,7 +407,7 @@ class Resyncer:
         def compute() -> dict[int, Buffer]:
             """The shards that are missing or wrong."""
             rebuilt: dict[int, Buffer] = {}
-            for index in range(len(placement.replica_nodes)):
+            for index in placement.positions:
                 if index in live and not marked:
                     continue
                 shard = shard_from(scheme, parts, index)
@@ -426,7 +427,7 @@ class Resyncer:
         :raises TransportError: a node does not answer.
         """
         present, ask = {node.id for node in self._state.ring.storage}, partial(self._finder.ask, length=length)
-        replica_nodes = ((index, node) for index, node in enumerate(placement.replica_nodes) if node in present)
+        replica_nodes = ((index, node) for index, node in placement.positions.items() if node in present)
         answers = await each(
             {at: partial(ask, node, ShardKey(oid, at), placement, self._state.epoch) for at, node in replica_nodes}
         )
@@ -446,7 +447,7 @@ class Resyncer:
     async def push_shard(self, oid: int, index: int, shard: Buffer, placement: Placement, *, reserved: bool) -> int:
         """Stores the erasure-coded shard on its node."""
         key = ShardKey(oid, index)
-        node = placement.replica_nodes[index]
+        node = placement.positions[index]
         logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)
         if node == self._state.me.id:
             return await self.store_own(key, shard, placement, reserved=reserved)

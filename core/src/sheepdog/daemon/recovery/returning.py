@@ -80,14 +80,16 @@ class Returning:
         logger.info("objects that may have changed since epoch %d: %d", epoch, count)
 
         def is_kept(key: ShardKey) -> bool:
-            """Before the join, the replica counts are not known."""
-            is_replica = missed.standby and key.index == REPLICA
-            return is_replica and (shared.standby.can_hold(key.oid) if joined else is_data(key.oid))
+            if joined:
+                return shared.standby.can_hold(key, missed.zones)
+            # The redundancies of the volumes come with the join.
+            return bool(missed.zones) and is_data(key.oid) and (key.index == REPLICA or missed.is_coded)
 
         async def retire(marker: StaleMarker, valid: int) -> None:
             await marker.retire_changed(missed.changed, valid, is_kept)
-            if missed.standby and joined and self._catch_up is not None:
-                self._catch_up.keep(valid, missed.since, [*shared.notes.recall(), *shared.divergent.recent()])
+            if missed.zones and joined and self._catch_up is not None:
+                recent = [*shared.notes.recall(), *shared.divergent.recent()]
+                self._catch_up.keep(valid, missed.since, recent, missed.zones)
 
         await self._retire(retire, epoch)
 

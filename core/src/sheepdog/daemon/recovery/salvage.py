@@ -112,7 +112,7 @@ class Salvage:
             present = [_shard(index, answers[at]) for at, index in enumerate(order)]
             sources = [one for one in present if one is not None]
             if len(sources) < placement.scheme.shards_to_read:
-                skip_own = present[placement.index] is None
+                skip_own = present[nodes.index(self._state.me.id)] is None
                 sources = await self._search(oid, placement, skip_own=skip_own)
         except NotUnderstood:
             return None

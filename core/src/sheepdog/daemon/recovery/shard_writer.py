@@ -98,8 +98,20 @@ class ShardWriter:
         Content that is not ``vouched`` is marked unverified, so that the new shard does not look better than its
         source.
         """
-        shards, size = self.shards, max(size, len(content))
-        store, durable = shards.store, shards.durable
+        return await self.in_queue(key, self._creation(key, content, size, sparse, replace, vouched))
+
+    async def store_standby(self, key: ShardKey, content: Buffer, *, sparse: bool, vouched: bool) -> None:
+        """As ``store``, but it does not count as a change of the object, which other standby shards would follow.
+
+        :raises RequestError: the shard cannot be stored.
+        """
+        work = self._creation(key, content, 0, sparse, False, vouched)
+        await self.in_queues([key], lambda keys: keys and work())
+
+    def _creation(
+        self, key: ShardKey, content: Buffer, size: int, sparse: bool, replace: bool, vouched: bool
+    ) -> Callable[[], None]:
+        store, durable, size = self.shards.store, self.shards.durable, max(size, len(content))
 
         def work() -> None:
             if replace or not store.exists(key):
@@ -107,7 +119,7 @@ class ShardWriter:
                 if not vouched:
                     store.doubt(key)
 
-        return await self.in_queue(key, work)
+        return work
 
     async def finish(
         self,

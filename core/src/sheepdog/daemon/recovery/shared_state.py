@@ -13,6 +13,7 @@ from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError
+from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +49,18 @@ class SharedState:
         self.standby = Standby(state)
         self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
         self._resynced_epoch = 0
+        self._intact_epoch = 0
+
+    def recovery_begins(self, before: Ring, *, is_new_epoch: bool) -> None:
+        """:param is_new_epoch: nothing but a change of the members is the cause."""
+        epoch = self._state.epoch
+        self.generation += 1
+        complete = self._intact_epoch if before.vacancies.layout else self.progress.clean_epoch
+        self._intact_epoch = epoch if is_new_epoch and self._state.ring.layout_zones and complete == epoch - 1 else 0
+
+    def is_layout_intact(self) -> bool:
+        """See ``objects.missing.Recovery``."""
+        return self._intact_epoch == self._state.epoch
 
     async def save(self, executor: Executor) -> None:
         """Makes the progress durable, and retries for as long as the disk refuses it."""

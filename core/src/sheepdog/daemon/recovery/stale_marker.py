@@ -38,6 +38,7 @@ from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.moves import moves
 from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import follows_layout
 
 logger = logging.getLogger(__name__)
 
@@ -192,7 +193,7 @@ class StaleMarker:
         state, me = self._state, self._state.me.id
         if self._checked is None or self._checked[0] != self._causes or not state.thin:
             return False
-        coded = any((state.copy_policy, *state.vdis.policies))
+        policies = {state.copy_policy, *state.vdis.policies} - {0}
         for before, now in pairwise((self._checked[1], *rings)):
             if not self._keeps_replicas(before, now):
                 return False
@@ -200,6 +201,7 @@ class StaleMarker:
                 continue
             # An epoch with the same storage nodes may have changed the redundancy of a volume.
             moved = None if before.places is now.places else moves(before.plain, now.plain, state.widths)
+            coded = not all(follows_layout(policy, now.layout_zones) for policy in policies)
             if moved is None or any(
                 me in old and (me not in new or (coded and old.index(me) != new.index(me))) for old, new in moved
             ):

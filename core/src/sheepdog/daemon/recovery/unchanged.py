@@ -34,12 +34,14 @@ class Missed(NamedTuple):
 
     :param changed: the objects of which its live shard may be outdated.
     :param since: they have changed after this epoch.
-    :param standby: the cluster lets it catch up before it serves.
+    :param zones: of the layout under which it catches up before it serves; 0 if it serves at once.
+    :param is_coded: that layout applies to an erasure code.
     """
 
     changed: Bitmaps
     since: int
-    standby: bool
+    zones: int
+    is_coded: bool
 
 
 async def changed_in_absence(
@@ -76,7 +78,8 @@ async def changed_in_absence(
     changed = bitmaps_of([*shared.notes.recall(), *shared.divergent.recent()])  # only this node may have these writes
     for answer in answers.values():
         add_to(changed, answer["changed"])
-    return Missed(changed, since, all(answer.get("standby") for answer in answers.values()))
+    zones = min(answer.get("standby", 0) for answer in answers.values())
+    return Missed(changed, since, zones, all(answer.get("coded") for answer in answers.values()))
 
 
 async def changed_since(ask: Ask, state: SheepState, since: int) -> Bitmaps | None:

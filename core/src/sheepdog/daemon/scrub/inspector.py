@@ -48,7 +48,7 @@ class Inspector:
         """
         found: dict[NodeId, Inspection] = {}
         # One node after the other, because no client waits for a comparison.
-        for index, node in enumerate(placement.replica_nodes):
+        for index, node in placement.positions.items():
             key = ShardKey(oid, REPLICA if placement.identical else index)
             if node == self._state.me.id:
                 found[node] = await self.inspect(key)

@@ -262,7 +262,7 @@ class Repairs:
             inspections = await self._inspector.inspect_all(oid, placement)
             parts: dict[int, Buffer] = {}
             reserved = False
-            for index, node in enumerate(placement.replica_nodes):
+            for index, node in placement.positions.items():
                 if inspections[node].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
                     answer = await recovery.finder.ask(node, ShardKey(oid, index), placement, self._state.epoch)
                     if answer.content is not None:
@@ -270,12 +270,10 @@ class Repairs:
             if not parts and all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                 return Outcome()
             right = {
-                index for index, node in enumerate(placement.replica_nodes)
+                index for index, node in placement.positions.items()
                 if inspections[node].verdict is Verdict.RIGHT and index in parts
             }  # fmt: skip
-            wrong = await self._executor.run(
-                lambda: judge_shards(placement.scheme, parts, right, len(placement.replica_nodes))
-            )
+            wrong = await self._executor.run(lambda: judge_shards(placement.scheme, parts, right, placement.positions))
             if wrong is None:
                 if outcome := await self._repair_by_block(oid, placement, inspections):
                     return outcome
@@ -289,10 +287,8 @@ class Repairs:
                 result = await resyncer.push_shard(oid, index, shard, placement, reserved=reserved)
                 if result:
                     raise RequestError(f"shard {index} of oid={oid:016x} cannot be repaired", result=result)
-                logger.info(
-                    "oid=%016x: shard %d was repaired on node=%s", oid, index, placement.replica_nodes[index].text
-                )
-            for index, node in enumerate(placement.replica_nodes):
+                logger.info("oid=%016x: shard %d was repaired on node=%s", oid, index, placement.positions[index].text)
+            for index, node in placement.positions.items():
                 if inspections[node].verdict is Verdict.UNKNOWN and index not in wrong:
                     await self._accept(node, ShardKey(oid, index), placement, inspections[node].digest)
             self._primary.divergent.resynced(oid)

@@ -510,7 +510,10 @@ class Shards:
         key = change.record.key
         if self.gate is not None and self._gated(key, done):
             return
-        self.changed.add(key[0])
+        if self.written is None or change.staged is not None:
+            self.changed.add(key[0])
+        else:
+            self.written += [(key[0], offset, len(data)) for offset, data in change.pieces or ((0, b""),)]
         store, lane = self._journaled, self._lanes.get(key)
         if store is None:
             self._write_pieces(change, done)

@@ -198,7 +198,7 @@ class StripMemory:
     def drop_complete_exchanges(self) -> None:
         """Drops the records of the exchanges that are known to be complete."""
         for oid in list(self._exchanges):
-            if self._is_obsolete(self.records[oid]):
+            if self.is_obsolete(self.records[oid]):
                 self.drop(oid)
 
     def keep(self, oid: int, number: int) -> None:
@@ -219,7 +219,7 @@ class StripMemory:
         mark = self.marks.get(number >> 32)
         return mark is not None and 0 < ((mark - number) & COUNT_MASK) < 0x80000000
 
-    def _is_obsolete(self, record: Record) -> bool:
+    def is_obsolete(self, record: Record) -> bool:
         """A change whose rollback has failed seems complete as soon as its sender stops waiting for that."""
         return not record.undoing and self.complete(record.key.oid, record.number)
 
@@ -248,7 +248,7 @@ class StripMemory:
     def snapshot(self) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
         """Yields entries that restore this state. Drops the records of complete changes first."""
         for record in list(self.records.values()):
-            if self._is_obsolete(record):
+            if self.is_obsolete(record):
                 self.drop(record.key.oid)
         if self.marks or self.kept:
             yield JournalKind.STRIPS, ShardKey(0), pack_known(self.marks, self.kept)

@@ -28,7 +28,7 @@ from sheepdog.model.vdi_state import VdiState
 
 T = TypeVar("T")
 
-_NO_NODES = ReplicaNodes((), (), -1, (), (), frozenset())
+_NO_NODES = ReplicaNodes((), (), {}, -1, (), (), frozenset())
 
 
 class Held(NamedTuple):
@@ -99,7 +99,7 @@ class Chooser:
             return 0
         if version.stale is not None:  # one that became stale within the node's last epoch has missed a part of it
             return min(version.stale, source.node.epoch - 1, source.valid_through)
-        if source.progress.standby and is_data(key.oid) and key.index == REPLICA:
+        if source.progress.standby and is_data(key.oid):
             ring = self._ages.ring(source.progress.retired)
             if ring is None or placement is None or not _belongs(source, key, placement, ring, {}):
                 return min(source.progress.standby, source.valid_through)  # it may be on standby
@@ -145,7 +145,7 @@ class Chooser:
 
 def _belongs(source: Source, key: ShardKey, placement: Placement, ring: Ring, lowered: dict[int, int]) -> bool:
     if not placement.identical:
-        return placement.replica_nodes_in(ring)[key.index : key.index + 1] == (source.id,)
+        return placement.positions_in(ring).get(key.index) == source.id
     copies = min(placement.copies, lowered.get(vid_of(key.oid), placement.copies))
     return source.id in placement.replica_nodes_in(ring, copies)
 
