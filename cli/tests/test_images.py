@@ -46,7 +46,7 @@ def test_looking_takes_nothing(reads: list[int], look: int) -> None:
     stream = Stream(io.BytesIO(data))
     got = b""
     for count in reads:
-        assert stream.look(look) == data[len(got) : len(got) + look]
+        assert stream.peek(look) == data[len(got) : len(got) + look]
         got += stream.read(count)
         assert stream.position == len(got)
 

@@ -1,13 +1,14 @@
-/* Transfers through a file that stays open, each after a look whether its name still leads to it.
+/* Reads and writes files that stay open. Each transfer first checks that the file's path still leads to it.
 
-   os.stat cannot take that look: making its result costs what opening does, and it asks for the file's times, after
-   which Linux logs the inode with the next write. statx is asked for the number and the size alone.
+   os.stat is too expensive for that check: building its result costs as much as opening the file, and it asks for the
+   file's times, after which Linux logs the inode with the next write. This code asks statx only for the inode number
+   and the size.
 
-   Writes that were asked for together share a look: where the directory is the same one, and no name in it has changed
-   since a name was last found right, that name is still right.
+   Writes that were requested together share one check through a path cache: if the directory is the same one, and no
+   name in it has changed since a path was last found valid, that path is still valid.
 
-   A transfer says only whether it was complete. After a "no" the caller repeats it in the ordinary way, which
-   tells why. A read also says when the bytes are merely not cached. */
+   A transfer reports only whether it was complete. If it was not, the caller repeats it in the ordinary way, which
+   gives the error. A read also reports when the bytes are merely not cached. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
@@ -22,23 +23,23 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SETTLED_S 2 /* times are coarse: a directory that changed so recently may change again without showing it */
+#define UNCHANGED_S 2 /* times are coarse: a directory that changed so recently may change again without showing it */
 
-/* Of a directory, as long as no name in it changes. All zeros: not known. */
+/* Identifies a directory for as long as no name in it changes. It is all zeros if that is unknown. */
 struct stamp {
     uint64_t inode, device;
     int64_t seconds, nanoseconds;
 };
 
-/* A look is a bytearray, zeros at first. It is taken at the directory of the first file that it is used for. */
-struct look {
+/* A bytearray that is all zeros at first. It caches the stamp of the directory of the first file that uses it. */
+struct path_cache {
     struct stamp stamp;
     size_t length;
     char directory[];
 };
 
-/* A ticket is a bytearray: what identify gives, and the path. No other file gets the number of an open one. */
-struct ticket {
+/* A bytearray with the result of identify, and the path. No other file gets the inode number of an open one. */
+struct open_file {
     uint64_t inode;
     uint32_t major, minor;
     int64_t fd;
@@ -46,35 +47,37 @@ struct ticket {
     char path[];
 };
 
-static void take_look(struct look *look, const char *path, size_t length)
+static void fill_cache(struct path_cache *cache, const char *path, size_t length)
 {
     struct statx found;
     const unsigned wanted = STATX_INO | STATX_CTIME;
     time_t now = time(NULL);
-    memcpy(look->directory, path, look->length = length);
+    memcpy(cache->directory, path, cache->length = length);
     /* File systems without a device of their own may have their times from elsewhere. */
-    if (statx(AT_FDCWD, look->directory, 0, wanted, &found) == 0 && (found.stx_mask & wanted) == wanted &&
-        found.stx_dev_major != 0 && found.stx_ctime.tv_sec + SETTLED_S < now)
-        look->stamp = (struct stamp){found.stx_ino, (uint64_t)found.stx_dev_major << 32 | found.stx_dev_minor,
+    if (statx(AT_FDCWD, cache->directory, 0, wanted, &found) == 0 && (found.stx_mask & wanted) == wanted &&
+        found.stx_dev_major != 0 && found.stx_ctime.tv_sec + UNCHANGED_S < now)
+        cache->stamp = (struct stamp){found.stx_ino, (uint64_t)found.stx_dev_major << 32 | found.stx_dev_minor,
                                      found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec};
 }
 
-/* That of the file's directory, or NULL. */
-static const struct stamp *stamp_of(const char *path, struct look *look, size_t look_bytes)
+/* Returns the stamp of the file's directory, or NULL if the cache does not have it. */
+static const struct stamp *stamp_of(const char *path, struct path_cache *cache, size_t cache_bytes)
 {
-    const char *name = look == NULL ? NULL : strrchr(path, '/');
+    const char *name = cache == NULL ? NULL : strrchr(path, '/');
     if (name == NULL)
         return NULL;
     size_t length = name + 1 - path;
-    if (sizeof *look + length >= look_bytes)
+    if (sizeof *cache + length >= cache_bytes)
         return NULL;
-    if (look->length == 0)
-        take_look(look, path, length);
-    return look->stamp.inode && look->length == length && !memcmp(look->directory, path, length) ? &look->stamp : NULL;
+    if (cache->length == 0)
+        fill_cache(cache, path, length);
+    int is_cached = cache->stamp.inode && cache->length == length && !memcmp(cache->directory, path, length);
+    return is_cached ? &cache->stamp : NULL;
 }
 
-/* And at least `bytes`, unless the stamp spares the look: a write must not extend a file that was cut short. */
-static int has_its_name(struct ticket *file, const struct stamp *stamp, uint64_t bytes)
+/* Whether the path still leads to the file, and the file has at least `bytes`: a write must not extend a file that
+   was truncated. If the directory's stamp is unchanged, neither is checked. */
+static int has_its_name(struct open_file *file, const struct stamp *stamp, uint64_t bytes)
 {
     if (stamp != NULL && !memcmp(stamp, &file->right_at, sizeof *stamp))
         return 1;
@@ -105,7 +108,7 @@ static PyObject *identify(PyObject *module, PyObject *descriptor)
     Py_END_ALLOW_THREADS
     if (failed || !(found.stx_mask & STATX_INO))
         Py_RETURN_NONE;
-    struct ticket file = {found.stx_ino, found.stx_dev_major, found.stx_dev_minor, fd, {0}};
+    struct open_file file = {found.stx_ino, found.stx_dev_major, found.stx_dev_minor, fd, {0}};
     return PyBytes_FromStringAndSize((const char *)&file, sizeof file);
 }
 
@@ -113,14 +116,14 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
 {
     PyObject *shared = count == 4 && arguments[3] != Py_None ? arguments[3] : NULL;
     if (count < 3 || count > 4 || (shared != NULL && !PyByteArray_Check(shared)) || !PyByteArray_Check(arguments[0]) ||
-        PyByteArray_Size(arguments[0]) <= (Py_ssize_t)sizeof(struct ticket)) {
-        PyErr_SetString(PyExc_TypeError, "a ticket, a buffer and an offset are needed, and a look may follow");
+        PyByteArray_Size(arguments[0]) <= (Py_ssize_t)sizeof(struct open_file)) {
+        PyErr_SetString(PyExc_TypeError, "an open file, a buffer and an offset are needed, and a path cache may follow");
         return NULL;
     }
     /* Neither ever changes its size. */
-    struct ticket *file = (struct ticket *)PyByteArray_AsString(arguments[0]);
-    struct look *look = shared == NULL ? NULL : (struct look *)PyByteArray_AsString(shared);
-    size_t look_bytes = shared == NULL ? 0 : PyByteArray_Size(shared);
+    struct open_file *file = (struct open_file *)PyByteArray_AsString(arguments[0]);
+    struct path_cache *cache = shared == NULL ? NULL : (struct path_cache *)PyByteArray_AsString(shared);
+    size_t cache_bytes = shared == NULL ? 0 : PyByteArray_Size(shared);
     long long offset = PyLong_AsLongLong(arguments[2]);
     if (offset == -1 && PyErr_Occurred())
         return NULL;
@@ -131,7 +134,7 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
     ssize_t moved = -1;
     int uncached = 0;
     Py_BEGIN_ALLOW_THREADS
-    if (has_its_name(file, stamp_of(file->path, look, look_bytes), reads ? 0 : offset + view.len)) {
+    if (has_its_name(file, stamp_of(file->path, cache, cache_bytes), reads ? 0 : offset + view.len)) {
         moved = reads ? preadv2(file->fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file->fd, view.buf, view.len, offset);
         uncached = reads && moved < 0 && errno == EAGAIN;
     }
@@ -155,7 +158,7 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
 }
 
 struct part {
-    struct ticket *file;
+    struct open_file *file;
     long long offset;
     Py_ssize_t begin, end; /* in the buffer */
 };
@@ -194,7 +197,7 @@ static PyObject *read_parts(PyObject *module, PyObject *arguments)
     PyObject *given, *result = NULL;
     Py_buffer view;
     int waits, complete;
-    /* A tuple of tuples keeps its tickets, and so their files, while other threads run. */
+    /* A tuple of tuples keeps its files open while other threads run. */
     if (!PyArg_ParseTuple(arguments, "O!w*p", &PyTuple_Type, &given, &view, &waits))
         return NULL;
     Py_ssize_t count = PyTuple_Size(given);
@@ -205,15 +208,15 @@ static PyObject *read_parts(PyObject *module, PyObject *arguments)
     }
     for (Py_ssize_t i = 0; i < count; i++) {
         struct part *part = &parts[i];
-        PyObject *ticket;
-        if (!PyArg_ParseTuple(PyTuple_GetItem(given, i), "YLnn", &ticket, &part->offset, &part->begin, &part->end))
+        PyObject *file;
+        if (!PyArg_ParseTuple(PyTuple_GetItem(given, i), "YLnn", &file, &part->offset, &part->begin, &part->end))
             goto done;
-        if (PyByteArray_Size(ticket) <= (Py_ssize_t)sizeof(struct ticket) || part->begin < 0 ||
+        if (PyByteArray_Size(file) <= (Py_ssize_t)sizeof(struct open_file) || part->begin < 0 ||
             part->begin > part->end || part->end > view.len) {
-            PyErr_SetString(PyExc_ValueError, "each part needs a ticket, and must lie inside the buffer");
+            PyErr_SetString(PyExc_ValueError, "each part needs an open file, and must lie inside the buffer");
             goto done;
         }
-        part->file = (struct ticket *)PyByteArray_AsString(ticket);
+        part->file = (struct open_file *)PyByteArray_AsString(file);
     }
     Py_BEGIN_ALLOW_THREADS
     complete = read_in_order(parts, count, view.buf, waits);
@@ -248,7 +251,7 @@ static PyObject *write_pieces(PyObject *module, PyObject *arguments)
 }
 
 struct written {
-    struct ticket *file;
+    struct open_file *file;
     long long offset;
     Py_buffer view;
 };
@@ -286,16 +289,16 @@ static PyObject *write_parts(PyObject *module, PyObject *arguments)
         return PyErr_NoMemory();
     while (parsed < count) {
         struct written *part = &parts[parsed];
-        PyObject *ticket;
-        if (!PyArg_ParseTuple(PyTuple_GetItem(given, parsed), "YLy*", &ticket, &part->offset, &part->view))
+        PyObject *file;
+        if (!PyArg_ParseTuple(PyTuple_GetItem(given, parsed), "YLy*", &file, &part->offset, &part->view))
             goto done;
         parsed++;
-        if (PyByteArray_Size(ticket) <= (Py_ssize_t)sizeof(struct ticket) || part->offset < 0 ||
+        if (PyByteArray_Size(file) <= (Py_ssize_t)sizeof(struct open_file) || part->offset < 0 ||
             part->offset > LLONG_MAX - part->view.len) {
-            PyErr_SetString(PyExc_ValueError, "each part needs a ticket, and must lie inside a file");
+            PyErr_SetString(PyExc_ValueError, "each part needs an open file, and must lie inside a file");
             goto done;
         }
-        part->file = (struct ticket *)PyByteArray_AsString(ticket);
+        part->file = (struct open_file *)PyByteArray_AsString(file);
     }
     Py_BEGIN_ALLOW_THREADS
     done = write_in_order(parts, count, fetches);
@@ -309,11 +312,11 @@ done:
 }
 
 static PyMethodDef functions[] = {
-    {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
+    {"identify", identify, METH_O, "The identity of the open file; None if transfers cannot be made with it."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
-    {"read_parts", read_parts, METH_VARARGS, "Whether each (ticket, offset, begin, end) has filled that range of the buffer."},
-    {"write_parts", write_parts, METH_VARARGS, "How many of the (ticket, offset, data) were written, in order."},
+    {"read_parts", read_parts, METH_VARARGS, "Whether each (file, offset, begin, end) has filled that range of the buffer."},
+    {"write_parts", write_parts, METH_VARARGS, "How many of the (file, offset, data) were written, in order."},
     {"write_pieces", write_pieces, METH_VARARGS, "How much was written, in calls for a piece each."},
     {NULL, NULL, 0, NULL},
 };

@@ -92,7 +92,7 @@ static PyObject *start_read(PyObject *module, PyObject *arguments)
     Py_BEGIN_ALLOW_THREADS
     taken = syscall(SYS_io_uring_enter, ring->fd, 1, 0, 0, NULL, 0);
     Py_END_ALLOW_THREADS
-    if (taken != 1) /* the kernel looks at the queue only during that call, so the request can be withdrawn */
+    if (taken != 1) /* the kernel reads the queue only during that call, so the request can be withdrawn */
         *FIELD(ring, sq_off.tail) = tail;
     return PyBool_FromLong(taken == 1);
 }

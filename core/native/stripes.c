@@ -1,4 +1,4 @@
-/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. And back.
+/* Converts between stripes and shards. Shard 0 has unit 0 of every stripe, shard 1 has unit 1, and so on.
    Also the fingerprints of the blocks of a shard (daemon/recovery/fingerprints.py). */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
@@ -11,7 +11,7 @@
 #define MANY_BYTES (256 << 10) /* from here on other threads may run meanwhile */
 
 struct shape {
-    Py_ssize_t stripes, strips, distance;
+    Py_ssize_t stripes, shards, distance;
 };
 
 static inline __attribute__((always_inline)) void gather_as(char *target, const char *source, struct shape shape,
@@ -19,10 +19,10 @@ static inline __attribute__((always_inline)) void gather_as(char *target, const 
 {
     Py_ssize_t run = Py_MAX(RUN_BYTES / width, 1);
     for (Py_ssize_t first = 0; first < shape.stripes; first += run)
-        for (Py_ssize_t strip = 0; strip < shape.strips; strip++)
+        for (Py_ssize_t shard = 0; shard < shape.shards; shard++)
             for (Py_ssize_t stripe = first; stripe < Py_MIN(first + run, shape.stripes); stripe++)
-                memcpy(target + strip * shape.distance + stripe * width,
-                       source + (stripe * shape.strips + strip) * width, width);
+                memcpy(target + shard * shape.distance + stripe * width,
+                       source + (stripe * shape.shards + shard) * width, width);
 }
 
 /* A copy whose length the compiler knows is a few moves. These are the widths in stripes of 512 bytes. */
@@ -42,10 +42,10 @@ static void gather_any(char *target, const char *source, struct shape shape, Py_
 
 static int fits(Py_ssize_t room, Py_ssize_t length, struct shape shape, Py_ssize_t width)
 {
-    if (shape.strips < 1 || width < 1 || length % shape.strips || length / shape.strips % width)
+    if (shape.shards < 1 || width < 1 || length % shape.shards || length / shape.shards % width)
         return 0;
-    Py_ssize_t row = length / shape.strips, last;
-    return row <= shape.distance && !__builtin_mul_overflow(shape.strips - 1, shape.distance, &last) &&
+    Py_ssize_t row = length / shape.shards, last;
+    return row <= shape.distance && !__builtin_mul_overflow(shape.shards - 1, shape.distance, &last) &&
            last <= room - row;
 }
 
@@ -65,11 +65,11 @@ static PyObject *gather(PyObject *module, PyObject *arguments)
     Py_buffer target, source;
     struct shape shape = {0};
     Py_ssize_t width;
-    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &shape.strips, &width, &shape.distance))
+    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &shape.shards, &width, &shape.distance))
         return NULL;
     int possible = fits(target.len, source.len, shape, width);
     if (possible) {
-        shape.stripes = source.len / shape.strips / width;
+        shape.stripes = source.len / shape.shards / width;
         PyThreadState *state = source.len >= MANY_BYTES ? PyEval_SaveThread() : NULL;
         gather_any(target.buf, source.buf, shape, width);
         if (state != NULL)
@@ -82,15 +82,15 @@ static PyObject *scatter(PyObject *module, PyObject *arguments)
 {
     (void)module;
     Py_buffer target, source;
-    Py_ssize_t index, strips, width;
-    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &index, &strips, &width))
+    Py_ssize_t index, shards, width;
+    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &index, &shards, &width))
         return NULL;
-    int possible = 0 <= index && index < strips && width > 0 && source.len % width == 0 && target.len % strips == 0 &&
-                   target.len / strips == source.len;
+    int possible = 0 <= index && index < shards && width > 0 && source.len % width == 0 && target.len % shards == 0 &&
+                   target.len / shards == source.len;
     if (possible) {
         PyThreadState *state = source.len >= MANY_BYTES ? PyEval_SaveThread() : NULL;
         for (Py_ssize_t at = 0; at < source.len; at += width)
-            memcpy((char *)target.buf + at * strips + index * width, (const char *)source.buf + at, width);
+            memcpy((char *)target.buf + at * shards + index * width, (const char *)source.buf + at, width);
         if (state != NULL)
             PyEval_RestoreThread(state);
     }
@@ -99,7 +99,7 @@ static PyObject *scatter(PyObject *module, PyObject *arguments)
 
 #define BLOCK_BYTES 4096
 #define DEGREE 16
-#define LANES 4 /* blocks at a time, because each step of one has to wait for a lookup */
+#define INTERLEAVED 4 /* blocks at a time, because each step of one has to wait for a lookup */
 
 /* The coefficients of a polynomial over GF(2^8), the lowest first. The machine is little-endian. */
 struct polynomial {
@@ -122,18 +122,18 @@ static void multiples_of(const uint8_t *divisor, uint8_t field, struct polynomia
 
 static void divide(const uint8_t *blocks, Py_ssize_t count, const struct polynomial table[256], char *results)
 {
-    for (Py_ssize_t first = 0; first < count; first += LANES) {
-        struct polynomial rest[LANES] = {{0, 0}};
-        const uint8_t *block[LANES];
-        for (int lane = 0; lane < LANES; lane++)
-            block[lane] = blocks + Py_MIN(first + lane, count - 1) * BLOCK_BYTES;
+    for (Py_ssize_t first = 0; first < count; first += INTERLEAVED) {
+        struct polynomial rest[INTERLEAVED] = {{0, 0}};
+        const uint8_t *block[INTERLEAVED];
+        for (int slot = 0; slot < INTERLEAVED; slot++)
+            block[slot] = blocks + Py_MIN(first + slot, count - 1) * BLOCK_BYTES;
         for (int at = 0; at < BLOCK_BYTES; at++)
-            for (int lane = 0; lane < LANES; lane++) {
-                struct polynomial old = rest[lane], multiple = table[old.high >> 56];
-                rest[lane].high = (old.high << 8 | old.low >> 56) ^ multiple.high;
-                rest[lane].low = (old.low << 8 | block[lane][at]) ^ multiple.low;
+            for (int slot = 0; slot < INTERLEAVED; slot++) {
+                struct polynomial old = rest[slot], multiple = table[old.high >> 56];
+                rest[slot].high = (old.high << 8 | old.low >> 56) ^ multiple.high;
+                rest[slot].low = (old.low << 8 | block[slot][at]) ^ multiple.low;
             }
-        memcpy(results + first * DEGREE, rest, Py_MIN(LANES, count - first) * DEGREE);
+        memcpy(results + first * DEGREE, rest, Py_MIN(INTERLEAVED, count - first) * DEGREE);
     }
 }
 
@@ -163,8 +163,8 @@ static PyObject *remainders(PyObject *module, PyObject *arguments)
 
 static PyMethodDef functions[] = {
     {"remainders", remainders, METH_VARARGS, "Of each whole block, by x^16 plus the divisor, in the field x^8 + field."},
-    {"gather", gather, METH_VARARGS, "The target begins with the strips of the source."},
-    {"scatter", scatter, METH_VARARGS, "One row of strips is at its places in the target."},
+    {"gather", gather, METH_VARARGS, "Copies the stripes of the source to the target, shard by shard."},
+    {"scatter", scatter, METH_VARARGS, "Copies the units of one shard to their places in the target."},
     {NULL, NULL, 0, NULL},
 };
 

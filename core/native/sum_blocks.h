@@ -20,7 +20,7 @@ __attribute__((target(TARGET))) static void SUM_BLOCKS(const uint8_t *stripe, Py
             Vector neighbours[VECTORS] = {0};
 #pragma GCC unroll 8
             for (int i = 0; i < SCRAMBLED_STRIPES; i++, stripe += STRIPE_BYTES) {
-                /* The processor looks ahead within a page only, and a block is one. Beyond the end this does nothing. */
+                /* The processor prefetches within a page only, and a block is one. Beyond the end this does nothing. */
                 __builtin_prefetch((const void *)((uintptr_t)stripe + BLOCK_BYTES), 0, 2);
                 const uint8_t *key = left == 0 && i == SCRAMBLED_STRIPES - 1 ? KEY_OF_LAST_STRIPE : KEY + 8 * i;
 #pragma GCC unroll 4

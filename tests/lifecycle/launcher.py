@@ -124,7 +124,7 @@ def _serve():
         importlib.import_module(module.name)
     keyslots.ARGON2_PASSES, keyslots.ARGON2_KIB, keyslots.ARGON2_LANES = 1, 8, 1
     visits = sheepdog_backup.visits
-    visits.BEAT_S, visits.LOOK_S, visits.DEAD_S = 0.1, 0.02, 0.6
+    visits.BEAT_S, visits.POLL_S, visits.DEAD_S = 0.1, 0.02, 0.6
     sheepdog_backup.saving.NOTE_S = 0
     for line in sys.stdin:
         message = json.loads(line)

@@ -1,13 +1,19 @@
-"""Messages, help texts, alerts, the web page, docstrings and comments use the field's terms and name the actor."""
+"""Messages, help, alerts, the web page, names, docstrings and comments use the field's terms and name the actor."""
 
 import ast
+import functools
+import importlib
+import inspect
 import re
+import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from .syntax import strings
+from .test_released_names import LINES
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [ROOT / "core/src", ROOT / "cli/src", *sorted(ROOT.glob("plugins/*/src"))]
@@ -49,34 +55,23 @@ FIXED = (
 TRIPLE_QUOTES_OR_COMMENT = re.compile(r'(^ *r?)?"""(.*?)"""|(?:^ *|  )# ([^\n]*)', re.DOTALL | re.MULTILINE)
 NAMES = re.compile(r"``.*?``|:param \w+:", re.DOTALL)
 
-# The docstrings and comments below these paths have not been rewritten. Add nothing here.
-OLD_WORDING = (
-    "cli/src/sheepdog_cli/plugin_projects/",
-    "cli/src/sheepdog_cli/service.py",
-    "cli/src/sheepdog_cli/sheep/setup/",
-    "core/src/sheepdog/daemon/runtime/",
-    "core/src/sheepdog/management/",
-    "core/tests/daemon/volume_io/conftest.py",
-    "plugins/cluster_raft/tests/conftest.py",
-    "plugins/frontend_nvme/tests/",
-    "plugins/frontend_web/tests/conftest.py",
-    "tests/compat/plugins_0_1_0/",  # these stay as they were released
-)
+OLD_WORDING = "tests/compat/plugins_0_1_0/"  # these plugins stay as they were released
 
-# The names that these parts define follow the rule too.
-PLAIN_NAMES = tuple(
-    f"core/src/sheepdog/daemon/{part}"
-    for part in ("census/", "objects/", "recovery/", "requests/", "scrub/", "sheep.py")
-)
 BANNED_IN_NAMES = {
     r"aside": "stale",
     r"standing": "state, status",
     r"keeper": "writer",
     r"mender|settler": "resync",
     r"looks|looked(?! up)|look(?! up)": "inspect, check, sample",
+    r"tickets?": "open file",
     r"breath": "turn, pause",
 }
-FIXED_NAMES = {("sheep.py", "standing")}  # the command line overrides this method of ``Supervisor``
+FIXED_NAMES = {
+    *("aside", "is_aside", "ASIDE"),  # the manual's term for a sick host that serves no replicas
+    *("ARGON2_LANES", "ARGON2_LANES_MAX", "num_tickets"),  # the terms of Argon2 and of TLS
+}
+# These files still define or use former names. Add nothing here.
+OLD_NAMES = ("daemon/cluster/sick_nodes.py", "daemon/cluster/vacancies.py", "model/policy.py")
 
 
 def product_files(*suffixes: str) -> list[Path]:
@@ -122,6 +117,7 @@ def defined_names(source: str) -> Iterator[tuple[int, str]]:
                 yield node.lineno, name
 
 
+@functools.cache
 def name_faults(name: str) -> list[str]:
     """The banned words in a name, each with its replacement."""
     words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
@@ -129,16 +125,68 @@ def name_faults(name: str) -> list[str]:
     return faults(words) + [f"write {better}" for better in more]
 
 
+def interface(value: object) -> set[str]:
+    """The names that a program uses with a class or a function: its parameters, and its public members with theirs."""
+    if inspect.isfunction(value):
+        return set(inspect.signature(value).parameters)
+    if not inspect.isclass(value):
+        return set()
+    members = {name: inspect.getattr_static(value, name, None) for name in dir(value) if name[0] != "_"}
+    methods = [getattr(member, "__func__", member) for member in (value.__init__, *members.values())]
+    return set(members).union(*map(interface, filter(inspect.isfunction, methods)))
+
+
+@functools.cache
+def released() -> dict[Path | str, set[str]]:
+    """The released names by the file that defines them, and the interface of each released class by its name."""
+    found = defaultdict(set)
+    for module_name, _, names in LINES:
+        module = importlib.import_module(module_name)
+        for name in names.split():
+            value = getattr(module, name)
+            home = sys.modules[value.__module__] if inspect.isclass(value) or inspect.isfunction(value) else module
+            found[Path(getattr(home, "__file__", ""))] |= {name, *interface(value)}
+            if inspect.isclass(value):
+                found[name] |= interface(value)
+    wire = (ROOT / "docs/reference/wire-protocol.md").read_text(encoding="utf-8")
+    found[ROOT / "core/src/sheepdog/wire/extensions.py"] |= set(re.findall(r"\| 0x\w\w \| (\w+)", wire))
+    return found
+
+
+def fixed_in(path: Path, source: str) -> set[str]:
+    """The names that the file cannot choose: those that it has released, and those of its released base classes."""
+    bases = re.findall(r"\w+", " ".join(re.findall(r"^ *class \w+\((.*)\):", source, re.MULTILINE)))
+    return FIXED_NAMES.union(*(released().get(key, ()) for key in (path, *bases)))
+
+
 def test_names():
-    """No file below ``PLAIN_NAMES`` has a banned word in its own name, or in a name that it defines."""
-    paths = [path for path in product_files(".py") if str(path.relative_to(ROOT)).startswith(PLAIN_NAMES)]
-    found = [
-        f"{path.relative_to(ROOT)}:{line}: {name}: {fault}"
-        for path in paths
-        for line, name in [(1, path.stem), *defined_names(path.read_text(encoding="utf-8"))]
-        if (path.name, name) not in FIXED_NAMES
-        for fault in name_faults(name)
-    ]
+    """No source file has a banned word in its own name, or in a name that it defines, unless that is released."""
+    found = defaultdict(list)
+    for path in product_files(".py", ".pyi"):
+        source, shown = path.read_text(encoding="utf-8"), str(path.relative_to(ROOT))
+        fixed = fixed_in(path, source)
+        for line, name in [(1, path.stem), *defined_names(source)]:
+            for fault in () if name in fixed else name_faults(name):
+                found[shown.removeprefix("core/src/sheepdog/")].append(f"{shown}:{line}: {name}: {fault}")
+
+    assert not (lines := [line for name in found if name not in OLD_NAMES for line in found[name]]), "\n".join(lines)
+    assert set(found) == set(OLD_NAMES), "``OLD_NAMES`` lists a file that follows the rule"
+
+
+def test_released_names_are_fixed_only_at_home():
+    """A released name is allowed in the file that defines it and in subclasses, and nowhere else."""
+    elsewhere = ROOT / "core/src/sheepdog/daemon/sheep.py"
+
+    assert {"holders", "holders_from"} <= fixed_in(ROOT / "core/src/sheepdog/model/ring.py", "")
+    assert {"look", "look_s"} <= fixed_in(elsewhere, "class Mine(modules.Kind):")
+    assert fixed_in(elsewhere, "class Mine:") == FIXED_NAMES
+
+
+def test_c_sources():
+    """The C extensions have no banned word in a name, a comment or a message."""
+    paths = sorted((ROOT / "core/native").glob("*.[ch]"))
+    words = {(path.name, word) for path in paths for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
+    found = [f"{name}: {word}: {fault}" for name, word in sorted(words) for fault in name_faults(word)]
 
     assert paths
     assert not found, "\n".join(found)
@@ -166,20 +214,15 @@ def test_messages():
 
 
 def test_docstrings_and_comments():
-    """The source and the tests explain themselves in the manual's terms. ``OLD_WORDING`` lists nothing needless."""
-    found, excused = [], set()
+    """The source and the tests explain themselves in the manual's terms."""
+    found = []
     for top in ("core", "cli", "plugins", "tests", "benchmarks", "examples", "tools"):
         for path in sorted((ROOT / top).rglob("*.py")):
             source, name = path.read_text(encoding="utf-8"), str(path.relative_to(ROOT))
-            for offset, text in explanations(source):
-                for fault in faults(text):
-                    if old := [start for start in OLD_WORDING if name.startswith(start)]:
-                        excused.update(old)
-                    else:
-                        found.append(f"{name}:{len(source[: offset + 1].splitlines())}: {fault}")
+            for offset, text in () if name.startswith(OLD_WORDING) else explanations(source):
+                found += [f"{name}:{len(source[: offset + 1].splitlines())}: {fault}" for fault in faults(text)]
 
     assert not found, "\n".join(found)
-    assert excused == set(OLD_WORDING)
 
 
 def test_rule_sees_explanations_only():

@@ -78,7 +78,7 @@ def _configured(config: str) -> Arguments:
 
 
 def _owner(config: str) -> str | None:
-    """Our own user, if it owns the data: a host that has run its sheep as root goes on doing so."""
+    """The service's user, if it owns the data. A host that has run its sheep as root continues to do so."""
     with suppress(OSError, KeyError, IndexError):
         if os.stat(_directories(config)[0]).st_uid == pwd.getpwnam(USER).pw_uid:
             return USER

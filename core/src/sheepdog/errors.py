@@ -160,8 +160,8 @@ class ShardCorrupt(StoreError):
 
     def __init__(self, oid: int, index: int, reason: str, *, epoch: int | None = None) -> None:
         where = "" if index < 0 else f" shard={index}"
-        aside = "" if epoch is None else f" (marked stale at epoch={epoch})"
-        super().__init__(f"oid={oid:016x}{where}{aside} is corrupt: {reason}")
+        stale = "" if epoch is None else f" (marked stale at epoch={epoch})"
+        super().__init__(f"oid={oid:016x}{where}{stale} is corrupt: {reason}")
         self.oid = oid
         self.index = index
         self.reason = reason

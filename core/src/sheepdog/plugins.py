@@ -376,12 +376,12 @@ class PluginHost:
                 if names is not None:
                     raise
                 logger.warning("skipped an observer: %s", error)
-        everybody = self.manager.get_plugins()
+        registered = self.manager.get_plugins()
         return Announcer(
             {
                 hook: [
                     # one caller per observer: pluggy would end the round at the first one that raises
-                    self.manager.subset_hook_caller(hook, remove_plugins=everybody - {module})
+                    self.manager.subset_hook_caller(hook, remove_plugins=registered - {module})
                     for module in dict.fromkeys(modules)
                 ]
                 for hook in hookspecs.ANNOUNCEMENTS

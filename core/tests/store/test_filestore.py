@@ -379,7 +379,7 @@ def test_digest_of_a_rotten_snapshot(make, tmp_path):
 
 def test_digest_of_a_fresh_file_is_not_remembered(make, tmp_path, monkeypatch):
     """Two changes within one tick of the clock look the same, so a file must be at rest for its digest to count."""
-    monkeypatch.setattr("sheepdog.toolkit.filestore.digest._SETTLED_NS", 3600 * 10**9)
+    monkeypatch.setattr("sheepdog.toolkit.filestore.digest._UNCHANGED_NS", 3600 * 10**9)
     store = make(tmp_path)
     put(store, KEY, b"one")
     path = place(tmp_path, KEY)

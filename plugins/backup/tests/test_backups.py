@@ -159,7 +159,7 @@ def test_unreadable_volume(vault, flock):
 def hasty(monkeypatch):
     """Shortens the heartbeat and polling intervals to fractions of a second."""
     monkeypatch.setattr(visits, "BEAT_S", 0.05)
-    monkeypatch.setattr(visits, "LOOK_S", 0.01)
+    monkeypatch.setattr(visits, "POLL_S", 0.01)
 
 
 @pytest.mark.usefixtures("hasty")
@@ -212,7 +212,7 @@ def test_space_is_not_freed_beside_a_run(vault, flock):
 
 def test_dead_runs_hold_nobody_up(vault, flock, monkeypatch):
     """A run without heartbeats is declared dead, and detects that if it was still alive."""
-    monkeypatch.setattr(visits, "LOOK_S", 0.01)
+    monkeypatch.setattr(visits, "POLL_S", 0.01)
     monkeypatch.setattr(visits, "DEAD_S", 0.1)
     flock.create("a", 4 * MiB)
     flock.write("a", 1, data(1))
@@ -230,7 +230,7 @@ def test_dead_runs_hold_nobody_up(vault, flock, monkeypatch):
 
 def test_a_run_that_was_taken_for_dead_is_no_base(vault, flock, monkeypatch):
     """Chunks that it had stored were freed while it slept, so the next run stores them again."""
-    monkeypatch.setattr(visits, "LOOK_S", 0.01)
+    monkeypatch.setattr(visits, "POLL_S", 0.01)
     monkeypatch.setattr(visits, "DEAD_S", 0.1)
     monkeypatch.setattr(visits, "BEAT_S", 3600)
     monkeypatch.setattr("sheepdog_backup.saving.NOTE_S", -1)

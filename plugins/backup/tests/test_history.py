@@ -223,7 +223,7 @@ def test_the_run_after_a_repair(vault, cluster, victim):
     found = check(vault, read_all=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(visits, "BEAT_S", 0.01)
-        patch.setattr(visits, "LOOK_S", 0.01)
+        patch.setattr(visits, "POLL_S", 0.01)
         with visits.Visit(vault, new_run()), pytest.raises(Busy):
             remove_damaged(vault, found)
     remove_damaged(vault, found)

@@ -191,7 +191,7 @@ def test_names():
     inside = [drawn.randbytes(32) for _ in range(5000)]
     for name in inside * 3 + [b"\0" * 32] * 10000:
         names.add(name)
-    names.settle()
+    names.freeze()
     assert all(name in names for name in inside)
     assert not any(drawn.randbytes(32) in names for _ in range(5000))
 

@@ -59,7 +59,7 @@ class Voters:
 
     def options(self, index: int) -> RaftOptions:
         options = RaftOptions(self.addresses, SECRET, self.addresses[index], str(self.directory / str(index)))
-        if len(self.addresses) == 1:  # nobody else can stand for election
+        if len(self.addresses) == 1:  # no other node can stand for election
             options = replace(options, election_s=0.05)
         return options
 

@@ -117,7 +117,7 @@ async def test_vote_without_a_session(options):
 async def test_status_names_an_unconnected_voter(voters, monkeypatch):
     """Health compares that with the voters that run."""
     monkeypatch.setattr(server, "UNCONNECTED_S", 0.1)
-    monkeypatch.setattr(server, "LOOK_S", 0.05)
+    monkeypatch.setattr(server, "POLL_S", 0.05)
     await until(lambda: "unconnected" not in voters.servers[0].status())
     await anyio.to_thread.run_sync(voters.stop, 2)
 

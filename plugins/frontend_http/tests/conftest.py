@@ -11,8 +11,8 @@ from sheepdog.testing.fakes.hypervolumes import MemoryHypervolumes
 from sheepdog.testing.kits.frontend import SystemClock, ThreadExecutor
 from sheepdog_frontend_http import upload as uploads
 from sheepdog_frontend_http.accounts import Accounts
+from sheepdog_frontend_http.collector import Collector
 from sheepdog_frontend_http.index import listing
-from sheepdog_frontend_http.keeper import Keeper
 from sheepdog_frontend_http.layout import FreeTable, unpack_onode
 from sheepdog_frontend_http.reader import feed
 
@@ -30,7 +30,7 @@ class Sheep:
         self.services = Services(SystemClock(), random.Random(seed), ThreadExecutor(), None)
         self.accounts = Accounts(hypervolumes, self.services)
         self.where = ("a", "c")
-        self.keeper = Keeper(self.accounts, self.services.clock)
+        self.collector = Collector(self.accounts, self.services.clock)
 
     def another(self, seed=2):
         return Sheep(self.hypervolumes.gateway(), seed)
@@ -85,7 +85,7 @@ class Sheep:
         """Everything that may go has gone."""
         for _ in range(2):
             async with self.bucket() as bucket:
-                await self.keeper.look(bucket)
+                await self.collector.collect(bucket)
 
 
 def check_whole(hypervolumes, name="a/c", *, strict=True):
@@ -126,8 +126,8 @@ def whole():
 
 @pytest.fixture
 async def sheep(monkeypatch):
-    monkeypatch.setattr("sheepdog_frontend_http.keeper.SETTLE_S", 0)
-    monkeypatch.setattr("sheepdog_frontend_http.keeper._written_to", lambda onode: False)  # no lease is waited for
+    monkeypatch.setattr("sheepdog_frontend_http.collector.FREE_DELAY_S", 0)
+    monkeypatch.setattr("sheepdog_frontend_http.collector._written_to", lambda onode: False)  # no lease is waited for
     monkeypatch.setattr("sheepdog_frontend_http.container.INSIST_S", 0.1)
     made = Sheep(MemoryHypervolumes())
     await made.accounts.create_account("a")

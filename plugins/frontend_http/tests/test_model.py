@@ -160,14 +160,14 @@ def test_a_bucket_is_created_while_its_predecessor_is_deleted(monkeypatch):
 
 
 def test_the_keeper_does_not_make_a_bucket_look_full(monkeypatch):
-    """A bucket without objects is deleted, whatever the keeper is doing with its garbage."""
+    """A bucket without objects is deleted, whatever the collector is doing with its garbage."""
     shrink(monkeypatch)
 
     async def scenario(world, calls, at):
         here, stalled = world.sheep[0], trio.Event()
         await world.put(here, "one", BLOCK + 1)
         await world.delete(here, "one")
-        await trio.sleep(3)  # the keeper has seen the garbage, and frees it with its next look
+        await trio.sleep(3)  # the collector has seen the garbage, and frees it in its next round
         world.fault = lambda gateway: (stalled.set() or 0.5) if next(calls) == at else None
         with trio.move_on_after(2):
             await stalled.wait()

@@ -22,7 +22,7 @@ def configuration(*rules):
 
 
 def quiet(sheep):
-    """Its keeper, which would look every two seconds for days, is off; it applies lifecycle rules."""
+    """Its collector, which would run every two seconds for days, is off; it applies lifecycle rules."""
     sheep.running.cancel()
     sheep.gateway.world.nursery.start_soon(sheep.application.expiry.run)
     return sheep
@@ -66,7 +66,7 @@ def test_rules_are_applied_by_a_sheep_that_no_client_uses(monkeypatch):
         await trio.sleep(2 * DAY_S)
         assert await keys(here) == ["plain", "small"]
         for _ in range(2):
-            await here.keeper.look(*here.accounts.open_buckets())
+            await here.collector.collect(*here.accounts.open_buckets())
             await trio.sleep(61)
         assert len(check_whole(world.storage, "s3/box")) == 4  # two objects, and the other upload with its part
 

@@ -24,8 +24,8 @@ from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.testing.simulation import SimulatedClock
 from sheepdog.testing.simulation.virtual_time import VirtualClock
 from sheepdog_frontend_http.accounts import Accounts
+from sheepdog_frontend_http.collector import SILENCE_S, Collector
 from sheepdog_frontend_http.http import ClientGone
-from sheepdog_frontend_http.keeper import SILENCE_S, Keeper
 from sheepdog_frontend_http.options import parse
 from sheepdog_frontend_http.server import Application
 from sheepdog_frontend_http.users import Users
@@ -160,13 +160,13 @@ class Reply:
 
 
 class Sheep:
-    """The HTTP service of one sheep, with its keeper."""
+    """The HTTP service of one sheep, with its collector."""
 
     def __init__(self, world):
         self.gateway = Gateway(world, world.storage._cluster)
         services = Services(SimulatedClock(), random.Random(world.rng.random()), Inline(), None)
         self.accounts = Accounts(self.gateway, services)
-        self.keeper = Keeper(self.accounts, services.clock)
+        self.collector = Collector(self.accounts, services.clock)
         self.users = Users(MemoryVolumes(), services.clock)
         self.application = Application(parse("s3,swift,anonymous"), self.accounts, self.users, services)
         self.running = trio.CancelScope()
@@ -174,7 +174,7 @@ class Sheep:
 
     async def _keep(self):
         with self.running:
-            await self.keeper.run()
+            await self.collector.run()
 
     async def ask(self, method, target, body=b"", headers=None, *, sending_s=0.0, reading_s=0.0):
         """:param sending_s: before the last byte of the body. :param reading_s: for each piece of the answer."""
@@ -349,7 +349,7 @@ class World:
             assert (await first.ask("DELETE", f"/box/{key}?uploadId={upload}")).status == 204
         for _ in range(3):
             for bucket in first.accounts.open_buckets():
-                await first.keeper.look(bucket)
+                await first.collector.collect(bucket)
             await trio.sleep(SILENCE_S + 1)
 
         replies = {key: await self.get(first, key) for key in sorted(self._writes)}

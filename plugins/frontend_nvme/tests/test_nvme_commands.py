@@ -153,7 +153,7 @@ def test_lost_writes_are_final(nodes):
 
 
 def test_an_unexpected_failure_costs_one_command(nodes, monkeypatch, caplog):
-    """The command fails, and the connection goes on."""
+    """The command fails, and the connection stays usable."""
     host = nodes.host()
     monkeypatch.setattr(deallocation, "ranges", lambda *_: 1 / 0)
     caplog.set_level(logging.CRITICAL)

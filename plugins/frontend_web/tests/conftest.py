@@ -120,7 +120,7 @@ def volumes():
 
 @pytest.fixture
 def site(tmp_path, volumes):
-    """``async with site(settings) as browser``: the page is served, and somebody looks at it."""
+    """``async with site(settings) as browser``: serves the page, and gives a client for it."""
     secret = tmp_path / "token"
     secret.write_text(TOKEN + "\n")
 

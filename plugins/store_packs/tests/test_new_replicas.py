@@ -21,7 +21,7 @@ from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.strip_memory import Record, StripChange
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
@@ -256,7 +256,7 @@ UNLOGGED = {
 def keeps_failed_shards():
     """The store keeps a new shard whose commit has failed. The packs remove it, but the log must not rely on that."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(building, "take_back", lambda *_: None)
+        patch.setattr(building, "roll_back", lambda *_: None)
         yield
 
 
@@ -326,7 +326,7 @@ def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatc
         make(store, one)
     if coded:
         record = Record(1, 1, 1, one, ((0, DATA[:3]),), ())
-        assert store.log.write_strips([StripChange(record, 1, ((0, b"new"),))]) == [None]
+        assert store.log.write_coded([CodedChange(record, 1, ((0, b"new"),))]) == [None]
     elif change == "write with -j":
         store.write(one, b"new", offset_bytes=0, durable=True)
     else:

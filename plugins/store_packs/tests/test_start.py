@@ -10,7 +10,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.strip_memory import Record, StripChange
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId
@@ -99,7 +99,7 @@ def test_a_replayed_exchange_is_no_damage(node, committed):
     create(node.store, shard, BEFORE, durable=True)
     staged = node.store.stage(shard, AFTER, durable=True)
     record = Record(1 << 63 | 1, 1, 1, shard, (), (NodeId.of("10.0.0.1", 7000),), exchange=staged)
-    assert node.store.log.write_strips([StripChange(record, 0, (), staged)]) == [None]
+    assert node.store.log.write_coded([CodedChange(record, 0, (), staged)]) == [None]
     if committed:
         node.store.engine.sync([shard])
     node.kill()

@@ -290,8 +290,8 @@ def test_strips_on_disk(cluster, policy):
     assert strips(cluster, vid) == {data_oid(vid, index): list(range(total)) for index in (0, 1)}
     assert strips(cluster, vid, is_inode) == {inode_oid(vid): [-1]}
     assert len(cluster.census()[inode_oid(vid), -1]) == total
-    data_strips = int(policy.split(":")[0])
-    assert strip(cluster, data_oid(vid, 0), total - 1).size == 4 * MiB // data_strips
+    data_shards = int(policy.split(":")[0])
+    assert strip(cluster, data_oid(vid, 0), total - 1).size == 4 * MiB // data_shards
     for node in range(6):
         assert read(cluster, name, 100, 5 * MiB, node=node) == pattern(1, 5 * MiB)
 

@@ -61,7 +61,7 @@ class Node(Supervisor):
         self.kill(restart=bool(code))
         self.host.world.node_exited(self, code)
 
-    def standing(self, text):
+    def report_status(self, text):
         self.status = text
         self.host.world.status_changed.wake_all()
         if text.startswith("serving"):

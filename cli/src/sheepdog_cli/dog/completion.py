@@ -67,9 +67,9 @@ def _add_subject(app: Typer, name: str) -> None:
         _add(app, subject.command(""))
         return
 
-    def add(holder: Typer, word: str) -> None:
+    def add(parent: Typer, word: str) -> None:
         if (command := subject.usable_command(word)) is not None:
-            _add(holder, command)
+            _add(parent, command)
 
     group = _lazy_group(list(subject.sources), add)
     app.add_typer(Typer(name=name, help=f"{name} commands", cls=group))
@@ -85,10 +85,10 @@ def _lazy_group(names: list[str], add: Callable[[Typer, str], None]) -> type[Typ
             return names
 
         def get_command(self, ctx: Any, cmd_name: str) -> Any:
-            holder = Typer(add_completion=False, callback=_taking(()))
+            parent = Typer(add_completion=False, callback=_taking(()))
             if cmd_name in names:
-                add(holder, cmd_name)
-            return get_command(holder).commands.get(cmd_name)  # type: ignore[attr-defined]  # the callback makes a group
+                add(parent, cmd_name)
+            return get_command(parent).commands.get(cmd_name)  # type: ignore[attr-defined]  # the callback makes a group
 
     return Group
 

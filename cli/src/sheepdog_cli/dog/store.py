@@ -53,11 +53,11 @@ def _gather(paths: Sequence[str]) -> OfflineVolumes:
 
     nodes = _open(paths)
     with reporting(SheepdogError, code=EXIT_USAGE):
-        gathered = OfflineVolumes(nodes, plugins.installed_redundancies())
-    problems = [problem for source in gathered.ages.sources for problem in source.node.problems]
-    for line in problems + gathered.ages.remarks:
+        offline = OfflineVolumes(nodes, plugins.installed_redundancies())
+    problems = [problem for source in offline.ages.sources for problem in source.node.problems]
+    for line in problems + offline.ages.remarks:
         complain(inert(line))
-    return gathered
+    return offline
 
 
 @app.command("check", context_settings=classic("hT"))
@@ -104,15 +104,15 @@ def list_store(
     if objects:
         _list_objects(_open(paths))
         return
-    gathered = _gather(paths)
-    volumes, unreadable = gathered.volumes()
+    offline = _gather(paths)
+    volumes, unreadable = offline.volumes()
     rows = [("Name", "Snapshot", "Tag", "Size", "VDI id", "Copies", "Objects")]
     for volume in sorted(volumes, key=lambda one: (one.header.name, one.header.snap_id)):
         header, found = volume.header, "?"
         try:
-            named, unsure, _ = gathered.block_map(volume)
+            named, unsure, _ = offline.block_map(volume)
             if all(unsure.values()):
-                found = f"{len(gathered.oids.intersection(named.values()))}/{len(named)}"
+                found = f"{len(offline.oids.intersection(named.values()))}/{len(named)}"
         except SheepdogError as error:
             complain(f"{name_text(header.name)}: {error}")
         snapshot, tag = (str(header.snap_id), name_text(header.tag)) if header.is_snapshot else ("-", "")
@@ -151,15 +151,15 @@ def export_store(
     zeros in the image. It says if the directories cannot show that they hold the cluster's last state, and exits with 1
     unless they are those of most hosts.
     """
-    gathered = _gather(paths)
-    volume = _find(gathered, name, snapshot)
+    offline = _gather(paths)
+    volume = _find(offline, name, snapshot)
     if os.path.lexists(target) and not (force and os.path.isfile(target)):
         fail(f"{target} exists; {'it must be a regular file' if force else '-f overwrites it'}", EXIT_EXISTS)
     try:
-        block_map, size = gathered.block_map(volume), volume.header.vdi_size
+        block_map, size = offline.block_map(volume), volume.header.vdi_size
         used = len(block_map.objects.keys() | block_map.unsure.keys()) << volume.header.block_size_shift
         progress = Progress(min(size, used) if block_map.certain else size)
-        flaws = _write(target, size, gathered.pieces(volume, block_map), progress)
+        flaws = _write(target, size, offline.pieces(volume, block_map), progress)
     except SheepdogError as error:
         fail(f"cannot export {name}: {error}")
     except OSError as error:
@@ -169,7 +169,7 @@ def export_store(
     doubt = "may be outdated or corrupt" if volume.policy else "may be outdated"
     for offset, end, unreadable in flaws:
         print(f"bytes {offset} to {end - 1} {'are unreadable' if unreadable else doubt}")
-    verdict = gathered.ages.last_state()
+    verdict = offline.ages.last_state()
     if verdict.text:
         complain(f"These directories cannot show that they hold the cluster's last state: {verdict.text}")
     if flaws:
@@ -179,10 +179,10 @@ def export_store(
         fail(f"{target} has the newest data that they hold; add the directories of further hosts, if any")
 
 
-def _find(gathered: OfflineVolumes, name: str, snapshot: Selector) -> Volume:
+def _find(offline: OfflineVolumes, name: str, snapshot: Selector) -> Volume:
     from sheepdog.daemon.recovery.offline.volumes import present_one
 
-    volumes = gathered.volumes()[0]
+    volumes = offline.volumes()[0]
     names = {one.header.name for one in volumes}
     if not snapshot and name_bytes(name) not in names:
         for shorter, rest in (way for way in splits(name) if name_bytes(way[0]) in names):

@@ -108,7 +108,7 @@ class Member:
         return bool(self.pid) or self.due_s is not None
 
     @property
-    def settled(self) -> bool:
+    def start_is_over(self) -> bool:
         """Whether its start is over: it has joined, failed or exited."""
         return self.ready or self.failed or not self.living
 
@@ -152,7 +152,7 @@ class Family:
                 while any(member.living for member in self._members):
                     self._wait()
                     self._report_listening()
-                    if not (self._told or self._stopping) and all(member.settled for member in self._members):
+                    if not (self._told or self._stopping) and all(member.start_is_over for member in self._members):
                         self._told = True
                         self._manager.tell(READY="1", STATUS=f"{len(self._members)} sheep")
                         if self._starter is not None:
@@ -166,7 +166,7 @@ class Family:
         """Tells the starting process, once, that every sheep either listens or has failed."""
         if self._starter is None or self._listening:
             return
-        self._listening = all(member.listened or member.settled for member in self._members)
+        self._listening = all(member.listened or member.start_is_over for member in self._members)
         if self._listening:
             self._starter.tell(Starter.LISTENING)
 

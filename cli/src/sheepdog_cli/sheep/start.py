@@ -218,7 +218,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
     except ConfigError as error:
         _log_lines(error)
         return 1
-    _set_aside_unusable(config.base)
+    _rename_unusable(config.base)
     try:
         log_file = sheep_log.start(config.log, config.port, early, terminal=terminal)
     except OSError as error:
@@ -245,15 +245,15 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
         directory.unlock()
 
 
-def _set_aside_unusable(base: str) -> None:
+def _rename_unusable(base: str) -> None:
     """Renames unusable log and socket files in the base directory, so that new ones can be created."""
     for name in (LOG_NAME, sheep_log.AUDIT_NAME, "sock"):
         path = os.path.join(base, name)
         if not os.path.lexists(path) or (Path(path).is_socket() if name == "sock" else _opens(path)):
             continue
         with suppress(OSError):
-            os.rename(path, aside := f"{path}.unusable-{time.strftime('%Y-%m-%d-%H-%M-%S')}")
-            logger.warning("%s cannot be used, and is now %s", path, aside)
+            os.rename(path, renamed := f"{path}.unusable-{time.strftime('%Y-%m-%d-%H-%M-%S')}")
+            logger.warning("%s cannot be used, and is now %s", path, renamed)
 
 
 def _opens(path: str) -> bool:

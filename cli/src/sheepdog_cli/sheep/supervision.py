@@ -79,7 +79,7 @@ class Supervision(Supervisor):
         if self._ready is not None:
             self._ready(awaited)
 
-    def standing(self, text: str) -> None:
+    def report_status(self, text: str) -> None:
         self._manager.tell(STATUS=text)
 
     def stopping(self) -> None:

@@ -166,11 +166,11 @@ class Checker:
 
     def _check_object(self, oid: int) -> None:
         copies, policy = self._cluster.locator.redundancy_of(oid, self._header)
-        holders = self._cluster.locator.nodes_of(self._ring, oid, copies, policy)
+        nodes = self._cluster.locator.nodes_of(self._ring, oid, copies, policy)
         if policy:
-            self._check_strips(oid, holders, self._scheme_of(copies, policy))
+            self._check_shards(oid, nodes, self._scheme_of(copies, policy))
         else:
-            self._check_copies(oid, holders)
+            self._check_copies(oid, nodes)
 
     def _is_freed(self, oid: int) -> bool:
         with self._lock:
@@ -178,12 +178,12 @@ class Checker:
 
     # --- replicas ---
 
-    def _digests(self, oid: int, holders: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
+    def _digests(self, oid: int, nodes: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
         """The replicas' digests by the index of their node, and the indexes of those that fail their checksums."""
         digests: dict[int, bytes] = {}
         corrupt: set[int] = set()
-        for at, node in enumerate(holders):
-            response = self._look(node, oid, Op.GET_HASH, tgt_epoch=self._cluster.epoch)
+        for at, node in enumerate(nodes):
+            response = self._inspect(node, oid, Op.GET_HASH, tgt_epoch=self._cluster.epoch)
             if response.result == Result.SUCCESS:
                 digests[at] = response.header[24:44]
             elif response.result == Result.EIO:
@@ -194,29 +194,29 @@ class Checker:
         """Whether the checker would report a difference itself. Before a repair, the primary compares again."""
         return len(set(digests.values())) > 1 and (self._dry_run or _no_majority(digests))
 
-    def _steady_digests(self, oid: int, holders: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
+    def _steady_digests(self, oid: int, nodes: tuple[Node, ...]) -> tuple[dict[int, bytes], set[int]]:
         """As ``_digests``, but without the differences that writes in flight cause."""
-        digests, corrupt = self._digests(oid, holders)
+        digests, corrupt = self._digests(oid, nodes)
         written = False
         for _ in range(LOOKS - 1):
             if not self._in_doubt(digests):
                 break
             time.sleep(PAUSE_S)
             before = digests
-            digests, corrupt = self._digests(oid, holders)
+            digests, corrupt = self._digests(oid, nodes)
             written |= digests != before
         if not (written and self._in_doubt(digests)):
             return digests, corrupt
         # A guest that writes without a pause changes the object between any two digests.
         length = object_bytes(oid, self._header.block_size_shift)
-        earlier, _ = self._strips(oid, holders, length)
+        earlier, _ = self._read_shards(oid, nodes, length)
         time.sleep(PAUSE_S)
-        copies, corrupt = self._strips(oid, holders, length)
+        copies, corrupt = self._read_shards(oid, nodes, length)
         return {at: hashlib.sha256(part).digest() for at, part in _unchanged(earlier, copies).items()}, corrupt
 
-    def _check_copies(self, oid: int, holders: tuple[Node, ...]) -> None:
-        digests, corrupt = self._steady_digests(oid, holders)
-        if len(digests) < len(holders) and self._is_freed(oid):
+    def _check_copies(self, oid: int, nodes: tuple[Node, ...]) -> None:
+        digests, corrupt = self._steady_digests(oid, nodes)
+        if len(digests) < len(nodes) and self._is_freed(oid):
             return
         if not digests:
             self._wrong(f"no good copy of {format_oid(oid)}" if corrupt else f"no node has {format_oid(oid)}")
@@ -229,13 +229,13 @@ class Checker:
             found = [
                 f"{'corrupt' if at in corrupt else 'differing' if at in digests else 'missing'} {format_oid(oid)}"
                 f" on {node.id.text}"
-                for at, node in enumerate(holders)
+                for at, node in enumerate(nodes)
                 if digests.get(at) != digest
             ]
             self._say(*found)
             return
-        source = next(holders[at] for at in digests if digests[at] == digest)
-        for at, node in enumerate(holders):
+        source = next(nodes[at] for at in digests if digests[at] == digest)
+        for at, node in enumerate(nodes):
             if digests.get(at) == digest:
                 continue
             variant = _FORW.pack(oid, source.id.address, source.id.port)
@@ -250,34 +250,34 @@ class Checker:
 
     # --- shards ---
 
-    def _strip(self, oid: int, node: Node, at: int, length: int) -> Response:
+    def _read_shard(self, oid: int, node: Node, at: int, length: int) -> Response:
         epoch = self._cluster.epoch
-        return self._look(node, oid, Op.READ_PEER, epoch=epoch, tgt_epoch=epoch, ec_index=at, data_length=length)
+        return self._inspect(node, oid, Op.READ_PEER, epoch=epoch, tgt_epoch=epoch, ec_index=at, data_length=length)
 
-    def _strips(self, oid: int, holders: tuple[Node, ...], length: int) -> tuple[dict[int, bytearray], set[int]]:
+    def _read_shards(self, oid: int, nodes: tuple[Node, ...], length: int) -> tuple[dict[int, bytearray], set[int]]:
         """The shards or replicas that exist and may be right, by index, and the indexes of the corrupt ones."""
-        strips: dict[int, bytearray] = {}
+        shards: dict[int, bytearray] = {}
         corrupt: set[int] = set()
-        for at, node in enumerate(holders):
-            response = self._strip(oid, node, at, length)
+        for at, node in enumerate(nodes):
+            response = self._read_shard(oid, node, at, length)
             if response.result == Result.SUCCESS:
-                strips[at] = response.body
+                shards[at] = response.body
             elif response.result == Result.EIO:
                 corrupt.add(at)
-        return strips, corrupt
+        return shards, corrupt
 
-    def _check_strips(self, oid: int, holders: tuple[Node, ...], scheme: RedundancyScheme) -> None:
+    def _check_shards(self, oid: int, nodes: tuple[Node, ...], scheme: RedundancyScheme) -> None:
         length = scheme.shard_bytes(object_bytes(oid, self._header.block_size_shift))
-        strips, corrupt = self._strips(oid, holders, length)
-        steady: dict[int, bytearray] = strips
+        shards, corrupt = self._read_shards(oid, nodes, length)
+        steady: dict[int, bytearray] = shards
         for _ in range(LOOKS - 1):
-            if len(strips) < len(holders) or _fit(scheme, steady):
+            if len(shards) < len(nodes) or _fit(scheme, steady):
                 break
             time.sleep(PAUSE_S)
-            before = strips
-            strips, corrupt = self._strips(oid, holders, length)
-            steady = _unchanged(before, strips)
-        missing = [at for at in range(len(holders)) if at not in strips]
+            before = shards
+            shards, corrupt = self._read_shards(oid, nodes, length)
+            steady = _unchanged(before, shards)
+        missing = [at for at in range(len(nodes)) if at not in shards]
         if not missing:
             if not _fit(scheme, steady):
                 self._wrong(f"object {format_oid(oid)} is inconsistent")
@@ -291,38 +291,38 @@ class Checker:
             )
         elif self._dry_run:
             self._say(
-                *(f"{_word(at, corrupt)} {format_oid(oid)}, copy index {at} on {holders[at].id.text}" for at in missing)
+                *(f"{_word(at, corrupt)} {format_oid(oid)}, copy index {at} on {nodes[at].id.text}" for at in missing)
             )
         else:
-            enough = dict(list(strips.items())[: scheme.shards_to_read])
-            self._mend_strips(oid, holders, {at: bytes(scheme.rebuild(at, enough)) for at in missing}, corrupt)
+            enough = dict(list(shards.items())[: scheme.shards_to_read])
+            self._repair_shards(oid, nodes, {at: bytes(scheme.rebuild(at, enough)) for at in missing}, corrupt)
 
-    def _mend_strips(self, oid: int, holders: tuple[Node, ...], wanted: dict[int, bytes], corrupt: set[int]) -> None:
-        asked = self._call(holders[0], oid, COMPARE if corrupt else SETTLE, epoch=self._cluster.epoch, oid=oid)
+    def _repair_shards(self, oid: int, nodes: tuple[Node, ...], wanted: dict[int, bytes], corrupt: set[int]) -> None:
+        asked = self._call(nodes[0], oid, COMPARE if corrupt else SETTLE, epoch=self._cluster.epoch, oid=oid)
         if asked.result in (Result.OLD_NODE_VER, Result.NEW_NODE_VER):
-            raise Stopped(f"failed to read {format_oid(oid)} from {holders[0].id.text}, {describe(asked.result)}")
-        for at, strip in wanted.items():
-            node = holders[at]
+            raise Stopped(f"failed to read {format_oid(oid)} from {nodes[0].id.text}, {describe(asked.result)}")
+        for at, shard in wanted.items():
+            node = nodes[at]
             if asked.result == Result.INVALID_PARMS:
-                mended = self._write_strip(oid, node, at, strip)
+                repaired = self._write_shard(oid, node, at, shard)
             else:
-                mended = self._strip(oid, node, at, len(strip)).result == Result.SUCCESS
-            if mended:
+                repaired = self._read_shard(oid, node, at, len(shard)).result == Result.SUCCESS
+            if repaired:
                 self._say(f"fixed {_word(at, corrupt)} {format_oid(oid)}, copy index {at}")
             else:
-                self._wrong(f"failed to repair object {format_oid(oid)} from {holders[0].id.text} to {node.id.text}")
+                self._wrong(f"failed to repair object {format_oid(oid)} from {nodes[0].id.text} to {node.id.text}")
 
-    def _write_strip(self, oid: int, node: Node, at: int, strip: bytes) -> bool:
+    def _write_shard(self, oid: int, node: Node, at: int, shard: bytes) -> bool:
         copies, policy = self._cluster.locator.redundancy_of(oid, self._header)
         response = self._call(
             node, oid, Op.CREATE_AND_WRITE_PEER, epoch=self._cluster.epoch, oid=oid, ec_index=at,
-            copies=copies, copy_policy=policy, body=strip,
+            copies=copies, copy_policy=policy, body=shard,
         )  # fmt: skip
         return bool(response.result == Result.SUCCESS)
 
     # --- requests ---
 
-    def _look(self, node: Node, oid: int, opcode: int, **fields: int) -> Response:
+    def _inspect(self, node: Node, oid: int, opcode: int, **fields: int) -> Response:
         """An answer with SUCCESS, with NO_OBJ, or with EIO if the node knows that its shard is corrupt."""
         response = self._call(node, oid, opcode, oid=oid, **fields)
         if response.result not in (Result.SUCCESS, Result.NO_OBJ, Result.EIO):
@@ -364,8 +364,8 @@ def _no_majority(digests: dict[int, bytes]) -> bool:
     return bool(digests) and Counter(digests.values()).most_common(1)[0][1] * 2 <= len(digests)
 
 
-def _fit(scheme: RedundancyScheme, strips: dict[int, bytearray]) -> bool:
-    return not any(strips.values()) or scheme.verify(strips)
+def _fit(scheme: RedundancyScheme, shards: dict[int, bytearray]) -> bool:
+    return not any(shards.values()) or scheme.verify(shards)
 
 
 def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[int, bytearray]:
@@ -374,8 +374,8 @@ def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[
         return now
     length = len(next(iter(now.values()), b""))
     every = [slice(start, start + BLOCK_BYTES) for start in range(0, length, BLOCK_BYTES)]
-    blocks = [block for block in every if all(before[at][block] == strip[block] for at, strip in now.items())]
-    return {at: bytearray().join(strip[block] for block in blocks) for at, strip in now.items()}
+    blocks = [block for block in every if all(before[at][block] == shard[block] for at, shard in now.items())]
+    return {at: bytearray().join(shard[block] for block in blocks) for at, shard in now.items()}
 
 
 def _scheme(call: Call, copies: int, policy: int) -> RedundancyScheme:

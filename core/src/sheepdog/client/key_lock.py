@@ -30,14 +30,14 @@ def key_lock(call: Call, uuid: str) -> Iterator[Callable[[], None]]:
     """
     name, token = uuid.encode(), secrets.token_hex(8)
 
-    def holder() -> tuple[int, str]:
+    def owner() -> tuple[int, str]:
         return orders.settings(call, KEY_LOCK, name).get(name, (0, ""))
 
     def acquire() -> bool:
         seen, deadline = None, 0.0
         while True:
             try:
-                version, text = now = holder()
+                version, text = now = owner()
                 if now != seen:
                     seen, deadline = now, time.monotonic() + STALE_S
                 if not text or time.monotonic() >= deadline:
@@ -53,7 +53,7 @@ def key_lock(call: Call, uuid: str) -> Iterator[Callable[[], None]]:
             time.sleep(POLL_S)
 
     def check() -> None:
-        if locked and holder()[1] != token:
+        if locked and owner()[1] != token:
             raise RequestError("another command has taken over the keys", result=Result.AGAIN)
 
     try:
@@ -61,6 +61,6 @@ def key_lock(call: Call, uuid: str) -> Iterator[Callable[[], None]]:
         yield check
     finally:
         with suppress(SheepdogError):  # the next command takes the lock over
-            version, text = holder()
+            version, text = owner()
             if text == token:
                 orders.change_settings(call, [Change(KEY_LOCK, name, None, version)])

@@ -26,35 +26,35 @@ class Orders:
         :raises VdiExists: the name is taken.
         :raises InvalidParameters: the name, size or redundancy is invalid.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def snapshot(self, name: str, tag: str) -> VolumeInfo:
         """Takes a snapshot of the volume, and returns it.
 
         :raises VdiExists: another snapshot of the volume has the tag.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def snapshot_together(self, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
         """Takes snapshots of several volumes that are crash-consistent with each other: all of them, or none.
 
         :raises VdiExists: another snapshot of one of the volumes has the tag.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def clone(self, name: str, snapshot: str | int, target: str) -> VolumeInfo:
         """Creates a volume from a snapshot.
 
         :raises VdiExists: the name ``target`` is taken.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def resize(self, name: str, size_bytes: int) -> VolumeInfo:
         """Grows the volume, and notifies the clients that have it open. A volume never shrinks.
 
         :raises InvalidParameters: it is already larger, or cannot be that large.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def roll_back(self, name: str, snapshot: str | int, *, vid: int = 0, force: bool = False) -> VolumeInfo:
         """Rolls the volume back to a snapshot, and discards what was written since.
@@ -64,7 +64,7 @@ class Orders:
         :param force: proceed even if a client has the volume open.
         :raises VdiLocked: a client has it open; the message names the client.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def delete(self, name: str, snapshot: str | int | None = None, *, vid: int = 0, force: bool = False) -> None:
         """Deletes a volume or snapshot. Its name is free at once, and its space is freed in the background.
@@ -75,19 +75,19 @@ class Orders:
         :param force: proceed even if a client has it open.
         :raises VdiLocked: a client has it open; the message names the client.
         """
-        raise _nobody()
+        raise _unsupported()
 
     async def users(self, name: str, snapshot: str | int | None = None) -> Sequence[str]:
         """Describes the clients that have the volume or snapshot open on any node."""
-        raise _nobody()
+        raise _unsupported()
 
     async def cancel_job(self, job: str) -> None:
         """Cancels the job with that id (since API 1.3).
 
         :raises InvalidParameters: such a job cannot be cancelled.
         """
-        raise _nobody()
+        raise _unsupported()
 
 
-def _nobody() -> ClusterUnavailable:
+def _unsupported() -> ClusterUnavailable:
     return ClusterUnavailable("management commands are not available here")

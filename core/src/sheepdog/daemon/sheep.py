@@ -122,7 +122,7 @@ class Supervisor:
         :param awaited: the nodes for which the cluster waits.
         """
 
-    def standing(self, text: str) -> None:
+    def report_status(self, text: str) -> None:
         """Called with the sheep's status in a few words, whenever that changes."""
 
     def stopping(self) -> None:
@@ -342,7 +342,7 @@ class Sheep:
     def _resolve_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
         async def resolve() -> None:
             try:
-                answer = 0, await self.decrypted_volumes.settle(vid)
+                answer = 0, await self.decrypted_volumes.record_encryption(vid)
             except SheepdogError as error:
                 answer = error.result, False
             with self.batcher:
@@ -432,7 +432,7 @@ class Sheep:
             self._status_told = status
             if awaited:
                 logger.info("%s", status)
-            self.parts.supervisor.standing(status)
+            self.parts.supervisor.report_status(status)
 
     def _status_text(self, awaited: Sequence[NodeId]) -> str:
         state = self.state

@@ -392,12 +392,12 @@ class VdiTable:
 
         Returns whether there was one.
         """
-        holder, heir = self._states.get(source), self._states.get(target)
-        if holder is None or heir is None:
+        former, heir = self._states.get(source), self._states.get(target)
+        if former is None or heir is None:
             return False
-        if holder.lock_state is LockState.LOCKED:
-            self.put(replace(heir, lock_state=LockState.LOCKED, owner=holder.owner))
-            self.put(holder.unlocked())
+        if former.lock_state is LockState.LOCKED:
+            self.put(replace(heir, lock_state=LockState.LOCKED, owner=former.owner))
+            self.put(former.unlocked())
             return True
         if source in self.abandoned:
             self.abandoned[target] = self.abandoned.pop(source)

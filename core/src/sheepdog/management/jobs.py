@@ -53,7 +53,7 @@ class JobOperations(Operations):
         return await self._follow(job, 0.0)
 
     async def wait(self, job: Job | Rollback | str, progress: Callable[[Job], object] | None = None) -> Job:
-        """Returns a job when it is done. The job goes on if the caller stops waiting.
+        """Returns a job when it is done. The job continues if the caller stops waiting.
 
         :param progress: is called with the job's state about once a second.
         :raises JobFailed: it has failed, was cancelled, or has vanished.

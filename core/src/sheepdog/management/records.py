@@ -95,7 +95,7 @@ class Snapshot:
     allocated_bytes: int | None
     shared_bytes: int | None
     next_vid: int = field(default=0, compare=False)
-    """The vid with which the volume went on. Only the call that has taken the snapshot knows it; otherwise it is 0."""
+    """The new vid of the working volume. Only the call that has taken the snapshot knows it; otherwise it is 0."""
     disk_class: str = ""
     volume_id: str = field(default="", compare=False)
     """The id of the volume that has its name now. Empty if there is none, or the node cannot tell (since API 1.3)."""

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 from sheepdog.model.hosts import from_fields
-from sheepdog.model.policy import data_strips, redundancy_text
+from sheepdog.model.policy import data_shards, redundancy_text
 
 CENSUS_PAGE_VOLUMES = 400  # in one answer
 NAMED_MAX = 5  # volumes in one sentence
@@ -88,7 +88,7 @@ class RedundancyInUse:
     @property
     def shards_to_read(self) -> int:
         """The number of replicas or shards that suffice to read an object."""
-        return data_strips(self.policy)
+        return data_shards(self.policy)
 
     @property
     def redundancy(self) -> str:

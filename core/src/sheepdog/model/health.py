@@ -144,12 +144,12 @@ class Facts:
 
 def judge(facts: Facts) -> list[Problem]:
     """Returns the problems that follow from the facts, the worst first."""
-    looks = (
+    checks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
         _voters, _certificates, _schedules, _hosts, _zones, _local_access, _classes, _stores, _jobs, _modules,
         _tenants,
     )  # fmt: skip
-    found = [problem for look in looks for problem in look(facts)]
+    found = [problem for check in checks for problem in check(facts)]
     if facts.census is not None:
         explained = any(problem.about in ("recovery", "absent", "copies", "missing", "sick") for problem in found)
         for row in census_findings(facts.census, explained=explained):

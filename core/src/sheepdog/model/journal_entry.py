@@ -53,9 +53,9 @@ class JournalKind(IntEnum):
     STORE = 0
     REMOVE = 2
     FORGET = 4  # extension: do not replay this shard's earlier entries (it is flushed, or marked stale)
-    UNDO = 5  # extension: a shard's content before a change, and possibly after it (daemon/strip_memory)
+    UNDO = 5  # extension: a shard's content before a change, and possibly after it (storage/undo_memory)
     DONE = 8  # extension: the shard contains the change whose number is in ``offset``
-    STRIPS = 6  # extension: which changes of erasure-coded shards are complete
+    COMPLETE = 6  # extension: which changes of erasure-coded shards are complete
     DROPPED = 7  # extension: the recorded change of the shard can no longer be rolled back
     SHARE = 9  # extension for thin clusters: a new replica shares the blocks of the oid in ``offset``
 
@@ -128,7 +128,7 @@ class JournalEntry:
         view = memoryview(buffer)[offset:]
         if len(view) < UNIT_BYTES:
             raise ProtocolError(f"a journal entry has at least {UNIT_BYTES} bytes, {len(view)} are left")
-        magic, kind, oid, start, size, create, form, strip, crc, shard_bytes, number, use = _HEAD.unpack_from(view)
+        magic, kind, oid, start, size, create, form, shard, crc, shard_bytes, number, use = _HEAD.unpack_from(view)
         length = entry_bytes(size)
         if magic != MAGIC or kind not in _KINDS or length > len(view):
             raise ProtocolError(f"no journal entry at {offset}")
@@ -141,7 +141,7 @@ class JournalEntry:
         _CRC.pack_into(head, _CRC_OFFSET, 0)
         if zlib.crc32(data, zlib.crc32(head)) != crc:
             raise ProtocolError(f"the journal entry at {offset} has a wrong checksum")
-        return cls(JournalKind(kind), oid, start, data, bool(create), strip - 1, True, shard_bytes, number, use)
+        return cls(JournalKind(kind), oid, start, data, bool(create), shard - 1, True, shard_bytes, number, use)
 
 
 class PlacedEntry(NamedTuple):

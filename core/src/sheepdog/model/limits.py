@@ -28,8 +28,8 @@ HYPERVOLUME_BYTES_MAX: Final = 16 * PiB
 
 COPIES_DEFAULT: Final = 3
 COPIES_MAX: Final = 31
-DATA_STRIPS: Final = (2, 4, 8, 16)
-PARITY_STRIPS_MAX: Final = 15
+DATA_SHARDS: Final = (2, 4, 8, 16)
+PARITY_SHARDS_MAX: Final = 15
 
 PARTICIPANTS_MAX: Final = 31  # of a shared lock
 NODES_MAX: Final = 6144

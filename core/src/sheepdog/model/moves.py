@@ -19,8 +19,8 @@ from sheepdog.model.ring import Ring, positions_of
 
 POSITIONS_MAX = 1024  # with more changed positions, the computation takes longer than it saves
 
-Holders: TypeAlias = tuple[NodeId, ...]
-Moves: TypeAlias = frozenset[tuple[Holders, Holders]]
+ReplicaNodes: TypeAlias = tuple[NodeId, ...]
+Moves: TypeAlias = frozenset[tuple[ReplicaNodes, ReplicaNodes]]
 
 _found: WeakKeyDictionary[object, WeakKeyDictionary[object, dict[frozenset[int], Moves | None]]] = WeakKeyDictionary()
 
@@ -46,7 +46,7 @@ def _moves(before: Ring, now: Ring, widths: frozenset[int]) -> Moves | None:
     changed = _changed(before, now)
     if len(changed) > POSITIONS_MAX:
         return None
-    found: set[tuple[Holders, Holders]] = set()
+    found: set[tuple[ReplicaNodes, ReplicaNodes]] = set()
     for width in sorted(widths):
         for start in _starts(before, changed, width) | _starts(now, changed, width):
             old, new = (tuple(node.id for node in ring.holders_from(start, width)) for ring in (before, now))

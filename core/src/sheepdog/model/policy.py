@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError, InvalidParameters
-from sheepdog.model.limits import COPIES_MAX, DATA_STRIPS, PARITY_STRIPS_MAX
+from sheepdog.model.limits import COPIES_MAX, DATA_SHARDS, PARITY_SHARDS_MAX
 
 UNIT_SHIFT = 12  # log2 of the stripe unit of new volumes: one block of a guest and of the store
 UNIT_SHIFT_MAX = 16  # sixteen such units are the smallest object
@@ -15,12 +15,15 @@ UNIT_SHIFT_MAX = 16  # sixteen such units are the smallest object
 _TEXT = re.compile(r"(\d{1,3})(?::(\d{1,3}))?", re.ASCII)
 
 
-def data_strips(policy: int) -> int:
+def data_shards(policy: int) -> int:
     """The number of data shards of a policy byte; 1 for replication."""
     return (policy >> 4) * 2 if policy else 1
 
 
-def parity_strips(policy: int) -> int:
+data_strips = data_shards  # the name by which ``sickness`` imports it
+
+
+def parity_shards(policy: int) -> int:
     """The number of parity shards of a policy byte; 0 for replication."""
     return policy & 0x0F
 
@@ -30,14 +33,14 @@ def policy_byte(data: int, parity: int) -> int:
 
     :raises InvalidParameters: d is not 2, 4, 8 or 16, or p is not 1..15.
     """
-    if data not in DATA_STRIPS or not 1 <= parity <= PARITY_STRIPS_MAX:
+    if data not in DATA_SHARDS or not 1 <= parity <= PARITY_SHARDS_MAX:
         raise InvalidParameters(f"no erasure code {data}:{parity} (data 2, 4, 8 or 16, parity 1 to 15)")
     return data // 2 << 4 | parity
 
 
 def redundancy_text(copies: int, policy: int) -> str:
     """``2``, or ``4:2`` for an erasure code. It also formats numbers that no volume can have."""
-    return f"{data_strips(policy)}:{parity_strips(policy)}" if policy else str(copies)
+    return f"{data_shards(policy)}:{parity_shards(policy)}" if policy else str(copies)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +64,11 @@ class CopyPolicy:
         if not 0 <= self.unit_shift <= (UNIT_SHIFT_MAX if self.policy else 0):
             raise InvalidParameters(f"no stripe unit 2^{self.unit_shift} with policy 0x{self.policy:02x}")
         if self.policy:
-            if self.policy != policy_byte(self.data, parity_strips(self.policy)):
+            if self.policy != policy_byte(self.data, parity_shards(self.policy)):
                 raise InvalidParameters(f"no copy policy 0x{self.policy:02x}")
-            strips = self.data + parity_strips(self.policy)
-            if self.copies != strips:
-                raise InvalidParameters(f"{self.copies} copies, policy 0x{self.policy:02x} has {strips} shards")
+            shards = self.data + parity_shards(self.policy)
+            if self.copies != shards:
+                raise InvalidParameters(f"{self.copies} copies, policy 0x{self.policy:02x} has {shards} shards")
 
     @classmethod
     def parse(cls, text: str) -> CopyPolicy:
@@ -90,7 +93,7 @@ class CopyPolicy:
     @property
     def data(self) -> int:
         """The number of shards needed to read an object: its data shards, or 1 for replication."""
-        return data_strips(self.policy)
+        return data_shards(self.policy)
 
     @property
     def parity(self) -> int:

@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from sheepdog.errors import ConfigError, InvalidParameters
-from sheepdog.model.policy import CopyPolicy, parity_strips
+from sheepdog.model.policy import CopyPolicy, parity_shards
 
 
 class Pass(IntEnum):
@@ -21,7 +21,7 @@ class Pass(IntEnum):
 
 def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPolicy:
     """The replication that a move passes through, because two codes or stripe units would share shard keys."""
-    parity = max(parity_strips(code.policy) for code in (wanted, *codes))
+    parity = max(parity_shards(code.policy) for code in (wanted, *codes))
     return CopyPolicy(min(parity + 1, wanted.copies))
 
 

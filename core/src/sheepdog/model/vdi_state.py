@@ -27,7 +27,7 @@ VDI_STATE_BYTES = 1428
 # vid, copies, snapshot, deleted, copy_policy, shift, anchor, parent, lock_state, owner, nr_participants, states, ids
 _STATE = Struct(f"<IBBBBB3sII40sI{4 * PARTICIPANTS_MAX}s{NODE_ID_BYTES * PARTICIPANTS_MAX}s")
 _WORDS = Struct(f"<{PARTICIPANTS_MAX}I")
-_NOBODY = bytes(NODE_ID_BYTES)
+_NO_OWNER = bytes(NODE_ID_BYTES)
 assert _STATE.size == VDI_STATE_BYTES
 
 
@@ -141,7 +141,7 @@ class VdiState:
             self.anchor.to_bytes(3, "little"),
             self.parent_vid,
             self.lock_state,
-            _NOBODY if self.owner is None else self.owner.pack(),
+            _NO_OWNER if self.owner is None else self.owner.pack(),
             len(self.participants),
             _WORDS.pack(*states),
             b"".join(participant.node.pack() for participant in self.participants),

@@ -42,8 +42,8 @@ class _Size:
     def __init__(self, count: int) -> None:
         self.size_bytes = count * PAGE_BYTES
         self.free: deque[_Pages] = deque(maxlen=KEPT_BYTES_MAX // self.size_bytes)
-        self.lent: type[ctypes.Array[ctypes.c_ubyte]] = type(
-            "Lent", (ctypes.c_ubyte * self.size_bytes,), {"__del__": lambda lent: self._returned(lent.pages)}
+        self.borrowed: type[ctypes.Array[ctypes.c_ubyte]] = type(
+            "Lent", (ctypes.c_ubyte * self.size_bytes,), {"__del__": lambda borrowed: self._returned(borrowed.pages)}
         )
 
     def take(self) -> memoryview:
@@ -51,9 +51,9 @@ class _Size:
             pages = self.free.pop()
         except IndexError:
             pages = _Pages(self.size_bytes)
-        lent = self.lent.from_buffer(pages.mapping, pages.start)
-        vars(lent)["pages"] = pages
-        return memoryview(lent).cast("B")
+        borrowed = self.borrowed.from_buffer(pages.mapping, pages.start)
+        vars(borrowed)["pages"] = pages
+        return memoryview(borrowed).cast("B")
 
     def _returned(self, pages: _Pages) -> None:
         """Returns the pages to the pool. Called on any thread when their last view is freed."""
@@ -88,7 +88,7 @@ class _Supply:
 
 _supply: Final = _Supply()
 _SIZES: Final = [_Size(pages + 1) for pages in range(LENGTH_MAX // PAGE_BYTES)]
-KINDS: Final = frozenset(size.lent for size in _SIZES)
+KINDS: Final = frozenset(size.borrowed for size in _SIZES)
 """The types that ``memoryview.obj`` has for these buffers."""
 
 

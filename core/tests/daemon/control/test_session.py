@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from sheepdog.contracts.cluster import ClusterDriver, ClusterSession
-from sheepdog.daemon.cluster.session import REJOIN_MAX_S, REJOIN_S, STEADY_S, SessionKeeper
+from sheepdog.daemon.cluster.session import REJOIN_MAX_S, REJOIN_S, STEADY_S, SessionOwner
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, SessionLost
 from sheepdog.model.node import Node, NodeId
@@ -59,7 +59,7 @@ class Driver(ClusterDriver):
             self.ended.append(trio.current_time())
 
 
-class Keeper(SessionKeeper):
+class Keeper(SessionOwner):
     async def _prepare(self, *, again):
         return b"", []
 

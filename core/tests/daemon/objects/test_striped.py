@@ -14,7 +14,7 @@ from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped
 from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.strip_memory import StripMemory
+from sheepdog.daemon.storage.undo_memory import UndoMemory
 from sheepdog.daemon.volume_io.object_io import error_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
@@ -417,7 +417,7 @@ async def test_restarted_holder_is_no_witness():
         await made.sheep[order[0]].objects.write(oid, 0, content)
         # The primary is killed, and is back before any resync.
         undo = made.sheep[order[0]].gateway.striped.undo
-        undo.memory = StripMemory()
+        undo.memory = UndoMemory()
         undo._base ^= 1 << 40
         for plane in made.sheep:
             plane.divergent.oids[oid] = None

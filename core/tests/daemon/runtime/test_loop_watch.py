@@ -201,7 +201,7 @@ def test_a_late_look(script, monkeypatch, wait_s, look_s, starved_s, every_signa
     monkeypatch.setattr(loop_watch, "time", Mock(monotonic=lambda: 0.0, clock_gettime=lambda clock: script.cpu_s))
     monkeypatch.setattr(loop_watch, "_gets_every_signal", lambda: every_signal)
     script.watch._cpu_clock = 0
-    script.watch._look = look
+    script.watch._sample = look
     script.watch._run()
 
     assert script.holds() == holds

@@ -24,7 +24,7 @@ from sheepdog.daemon.storage.journal_files import (
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind
@@ -99,7 +99,7 @@ class Machine:
     def change(self, count, offset, data, *, key=STRIP, low_water=1):
         old = self.get(key)[offset : offset + len(data)]
         record = Record(PRIMARY | count, 5, 9, key, ((offset, old),), HOLDERS)
-        (result,) = self.store.log.write_strips([StripChange(record, low_water, ((offset, data),))])
+        (result,) = self.store.log.write_coded([CodedChange(record, low_water, ((offset, data),))])
         return result
 
 
@@ -119,7 +119,7 @@ def test_change_survives_with_what_undoes_it(machine, length):
     machine.crash()
 
     assert machine.get(STRIP) == b"a" * 100 + b"b" * length + b"a" * (300_000 - 100 - length)
-    record = machine.store.log.strips_left.records[STRIP.oid]
+    record = machine.store.log.undo_left.records[STRIP.oid]
     assert record == Record(PRIMARY | 1, 5, 9, STRIP, ((100, b"a" * length),), HOLDERS)
 
 
@@ -134,7 +134,7 @@ def test_large_change_over_a_small_one(machine):
 
     content = b"a" * 50 + b"b" * 50 + b"c" * 100 + b"d" * 100 + b"c" * 199_800 + b"a" * 99_900
     assert machine.get(STRIP) == content
-    assert machine.store.log.strips_left.records[STRIP.oid].pieces == ((200, b"c" * 100),)
+    assert machine.store.log.undo_left.records[STRIP.oid].pieces == ((200, b"c" * 100),)
 
 
 def test_half_of_a_large_change(machine, monkeypatch):
@@ -151,11 +151,11 @@ def test_half_of_a_large_change(machine, monkeypatch):
     for _ in range(2):
         machine.crash()
 
-        record = machine.store.log.strips_left.records[STRIP.oid]
+        record = machine.store.log.undo_left.records[STRIP.oid]
         assert record.pieces == ((100, b"a" * 200_000),) and not record.whole
     assert machine.change(2, 100, b"c" * 200_000) is None
     machine.crash()
-    assert machine.store.log.strips_left.records[STRIP.oid].whole
+    assert machine.store.log.undo_left.records[STRIP.oid].whole
 
 
 def test_killed_process(tmp_path):
@@ -168,7 +168,7 @@ def test_killed_process(tmp_path):
     machine.crash()
 
     assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
-    record = machine.store.log.strips_left.records[STRIP.oid]
+    record = machine.store.log.undo_left.records[STRIP.oid]
     assert record.pieces == ((0, b"a" * 10),) and record.whole
     machine.log.finish()
 
@@ -185,8 +185,8 @@ def test_bounded(machine):
     machine.crash()
     assert machine.get(STRIP)[:4000] == bytes([1499 % 256]) * 4000
     assert machine.get(OTHER)[:5] == b"first"
-    assert machine.store.log.strips_left.records[OTHER.oid].pieces == ((0, b"aaaaa"),)
-    assert machine.store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1499
+    assert machine.store.log.undo_left.records[OTHER.oid].pieces == ((0, b"aaaaa"),)
+    assert machine.store.log.undo_left.records[STRIP.oid].number == PRIMARY | 1499
 
 
 def test_batch_that_is_larger_than_a_file(tmp_path):
@@ -197,8 +197,8 @@ def test_batch_that_is_larger_than_a_file(tmp_path):
     for count, key in enumerate(keys, start=1):
         record = Record(PRIMARY | count, 5, 9, key, ((0, b"a" * 60_000),), HOLDERS)
         machine.put(key, b"a" * 60_000)
-        changes.append(StripChange(record, 1, ((0, b"b" * 60_000),)))
-    writer = threading.Thread(target=lambda: results.extend(machine.store.log.write_strips(changes)), daemon=True)
+        changes.append(CodedChange(record, 1, ((0, b"b" * 60_000),)))
+    writer = threading.Thread(target=lambda: results.extend(machine.store.log.write_coded(changes)), daemon=True)
 
     writer.start()
     writer.join(60)
@@ -222,7 +222,7 @@ def test_much_that_is_under_way(machine):
 
     machine.crash()
 
-    records = machine.store.log.strips_left.records
+    records = machine.store.log.undo_left.records
     assert {key.oid: (PRIMARY | count, ((0, b"a" * 190_000),)) for count, key in enumerate(keys, start=1)} == {
         oid: (record.number, record.pieces) for oid, record in records.items()
     }
@@ -261,7 +261,7 @@ def test_complete_changes_are_forgotten(machine):
 
     machine.crash()
 
-    left = machine.store.log.strips_left
+    left = machine.store.log.undo_left
     assert OTHER.oid not in left.records
     assert left.complete(OTHER.oid, PRIMARY | 1) and not left.complete(STRIP.oid, PRIMARY | 1499)
 
@@ -271,14 +271,14 @@ def test_decisions_survive(machine):
     for key in (STRIP, OTHER):
         machine.put(key, b"a" * 1000)
         assert machine.change(1, 0, b"b" * 10, key=key) is None
-    machine.store.log.keep_strip(STRIP.oid, PRIMARY | 1)
+    machine.store.log.keep_change(STRIP.oid, PRIMARY | 1)
     machine.store.write(OTHER, b"a" * 10, offset_bytes=0, durable=True)
-    machine.store.log.drop_strip(OTHER)
+    machine.store.log.drop_undo(OTHER)
     assert machine.change(1, 100, b"c", key=STRIP) is None  # takes what is waiting with it
 
     machine.crash()
 
-    left = machine.store.log.strips_left
+    left = machine.store.log.undo_left
     assert left.complete(STRIP.oid, PRIMARY | 1) and OTHER.oid not in left.records
     assert machine.get(OTHER) == b"a" * 1000
 
@@ -289,12 +289,12 @@ def test_change_before_one_that_was_taken_back(machine):
     assert machine.change(1, 0, b"b" * 10) is None
     assert machine.change(2, 0, b"c" * 10) is None
     machine.store.write(STRIP, b"b" * 10, offset_bytes=0, durable=True)
-    machine.store.log.drop_strip(STRIP)
+    machine.store.log.drop_undo(STRIP)
     machine.store.log.meet_primary(5, 1)  # takes what is waiting with it
 
     machine.crash()
 
-    left = machine.store.log.strips_left
+    left = machine.store.log.undo_left
     assert STRIP.oid not in left.records and left.complete(STRIP.oid, PRIMARY | 1)
     assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
 
@@ -307,7 +307,7 @@ def test_repeated_replay(machine):
         machine.crash()
 
         assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
-        assert machine.store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1
+        assert machine.store.log.undo_left.records[STRIP.oid].number == PRIMARY | 1
 
 
 @pytest.mark.parametrize("what", ["create", "remove", "retire"])
@@ -331,7 +331,7 @@ def test_nothing_old_comes_back(machine, what):
         assert not machine.store.exists(STRIP)
     else:
         assert machine.get(STRIP) == b"new" * 100
-    assert what == "retire" or STRIP.oid not in machine.store.log.strips_left.records
+    assert what == "retire" or STRIP.oid not in machine.store.log.undo_left.records
 
 
 def test_clean_end(machine):
@@ -358,7 +358,7 @@ def test_damaged_entry(machine):
 
     machine.crash()
 
-    assert STRIP.oid not in machine.store.log.strips_left.records
+    assert STRIP.oid not in machine.store.log.undo_left.records
 
 
 def test_failing_disk_and_log(machine, caplog):
@@ -367,10 +367,10 @@ def test_failing_disk_and_log(machine, caplog):
     assert machine.change(1, 0, b"b" * 10) is None
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((0, b"b"),), HOLDERS)
     machine.medium.break_disk("/d")
-    (result,) = machine.store.log.write_strips([StripChange(record, 1, ((0, b"c"),))])
+    (result,) = machine.store.log.write_coded([CodedChange(record, 1, ((0, b"c"),))])
     assert isinstance(result, StoreDeviceError)
     machine.medium.disk("/d").broken = False
-    assert not machine.store.log._journal.strips().records, "what failed is not on record"
+    assert not machine.store.log._journal.undo().records, "what failed is not on record"
 
     for file in machine.log.made._files:
         os.close(file._fd)
@@ -392,12 +392,12 @@ def test_from_one_journal_to_the_other(tmp_path):
     inner = MemoryStore(OPTIONS, machine.medium)
     left = Left()
     replay(str(tmp_path), inner, block_size_shift=22, name=SMALL_WRITES, left=left)
-    journal = Journal(str(tmp_path), 2 * MiB, left=Left(strips=left.strips))
+    journal = Journal(str(tmp_path), 2 * MiB, left=Left(undo=left.undo))
     machine.log.remove()
     store = with_journal(inner, journal)
-    assert store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1
+    assert store.log.undo_left.records[STRIP.oid].number == PRIMARY | 1
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((5, b"bb"),), HOLDERS)
-    assert store.log.write_strips([StripChange(record, 2, ((5, b"cc"),))]) == [None]
+    assert store.log.write_coded([CodedChange(record, 2, ((5, b"cc"),))]) == [None]
     journal.close(remove=False)
     machine.medium.lose_power()
 
@@ -408,7 +408,7 @@ def test_from_one_journal_to_the_other(tmp_path):
     log.begin(left)
     store = with_small_writes(inner, log)
 
-    assert store.log.strips_left.records[STRIP.oid] == record
+    assert store.log.undo_left.records[STRIP.oid] == record
     buffer = bytearray(10)
     store.read_into(STRIP, memoryview(buffer), offset_bytes=0)
     assert buffer == b"bbbbbccbbb"
@@ -419,7 +419,7 @@ def test_from_one_journal_to_the_other(tmp_path):
 
 def test_memory_is_bounded():
     """Of many large changes, only those that may have to be rolled back stay in memory."""
-    memory = StripMemory()
+    memory = UndoMemory()
     for count in range(1, 200):
         key = ShardKey(count, 0)
         memory.note(Record(PRIMARY | count, 1, 1, key, ((0, bytes(MiB)),), ()), max(1, count - 10))
@@ -430,7 +430,7 @@ def test_memory_is_bounded():
 
 def test_record_that_is_said_twice():
     """A record that the new file of a log carries over, beside the entry that was on its way, is no decision."""
-    memory = StripMemory()
+    memory = UndoMemory()
     for _ in range(2):
         memory.note(Record(PRIMARY | 5, 1, 1, STRIP, ((0, b"old"),), HOLDERS), 1)
 
@@ -440,7 +440,7 @@ def test_record_that_is_said_twice():
 
 def test_marks_never_go_back():
     """Of marks that are noted in another order than they were sent, the highest counts."""
-    memory = StripMemory()
+    memory = UndoMemory()
     for low_water in (7, 9, 8):
         memory.note(Record(PRIMARY | 20 + low_water, 1, 1, STRIP, ((0, b"old"),), HOLDERS), low_water)
 
@@ -551,9 +551,9 @@ def test_change_that_fills_the_disk_leaves_the_old_bytes(machine, monkeypatch, l
 
     monkeypatch.setattr(machine.store.engine, "write", full)
 
-    (result,) = machine.store.log.write_strips([StripChange(record, 1, pieces)])
+    (result,) = machine.store.log.write_coded([CodedChange(record, 1, pieces)])
 
     assert isinstance(result, StoreFull)
     assert set(machine.get(STRIP)) == set(b"a")
     machine.crash()
-    assert set(machine.get(STRIP)) == set(b"a") or machine.log.strips().records[STRIP.oid].pieces == record.pieces
+    assert set(machine.get(STRIP)) == set(b"a") or machine.log.undo().records[STRIP.oid].pieces == record.pieces

@@ -19,7 +19,7 @@ from sheepdog.toolkit.filestore import open_files as filestore_open
 from sheepdog.toolkit.filestore import store as filestore
 from sheepdog.toolkit.filestore import written as filestore_written
 from sheepdog.toolkit.filestore.disk import file_name
-from sheepdog.toolkit.filestore.open_files import native, new_look
+from sheepdog.toolkit.filestore.open_files import native, new_path_cache
 
 from .checksummed import BLOCK, KEY, Flat, flip
 
@@ -199,13 +199,13 @@ def test_writes_that_share_a_look(tmp_path):
     time.sleep(3.1)  # until the times of the directories can be trusted
 
     def written(path, look=None):
-        return native.write_cached(files.handle(str(path)).ticket, NEW, 0, look or new_look())
+        return native.write_cached(files.handle(str(path)).ticket, NEW, 0, look or new_path_cache())
 
     written(paths["link"])
     (tmp_path / "target").unlink()
     assert not written(paths["link"]), "where a link leads changes outside of its directory"
     for name, accident in accidents.items():
-        path, look, elsewhere = paths[name], new_look(), new_look()
+        path, look, elsewhere = paths[name], new_path_cache(), new_path_cache()
         assert written(path, look) and written(paths["spare"], elsewhere)
         accident(path)
 
@@ -216,7 +216,7 @@ def test_writes_that_share_a_look(tmp_path):
 
 def test_directory_that_has_just_changed(store, disk):
     """Its time may not show the next change, so each write looks for itself."""
-    look = new_look()
+    look = new_path_cache()
     assert store.checksums.write_blocks(KEY, NEW, 0, look)
     (disk / file_name(KEY)).unlink()
 

@@ -23,7 +23,7 @@ from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.strip_memory import Record, StripChange
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.testing.fakes.local_stores import checksummed
@@ -69,7 +69,7 @@ class Sheep:
         if inner.checksums is not None:
             inner.checksums.distrust = False
         self.inner = inner
-        self.records = self.store.log.strips_left.records
+        self.records = self.store.log.undo_left.records
 
     def get(self, key):
         buffer = bytearray(SIZE)
@@ -92,7 +92,7 @@ class Sheep:
 
     def _make(self, key, count, old, new, low_water, staged):
         record = Record(PRIMARY | count, 5, 9, key, old, HOLDERS, exchange=staged)
-        assert self.store.log.write_strips([StripChange(record, low_water, new, staged)]) == [None]
+        assert self.store.log.write_coded([CodedChange(record, low_water, new, staged)]) == [None]
         self.records[key.oid] = record
 
     def take_back(self, key):
@@ -434,10 +434,10 @@ class Holder:
 
     def stage(self, content):
         staged = self.sheep.store.stage(KEYS[0], content, durable=False)
-        return StripChange(Record(PRIMARY | 1, 5, 9, KEYS[0], (), HOLDERS, exchange=staged), 1, (), staged)
+        return CodedChange(Record(PRIMARY | 1, 5, 9, KEYS[0], (), HOLDERS, exchange=staged), 1, (), staged)
 
     def write(self, change):
-        self.shards.write_strip(change, lambda result, _: self.results.append(result))
+        self.shards.write_coded(change, lambda result, _: self.results.append(result))
 
 
 def test_exchange_waits_for_nobody(tmp_path):

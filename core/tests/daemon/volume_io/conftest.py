@@ -24,7 +24,7 @@ MiB = 1024 * 1024
 class FakeCluster:
     """Objects, and the control plane over them.
 
-    :param seed: requests complete later and in an order drawn from it; ``None``: before they return.
+    :param seed: requests complete later and in a sequence drawn from it; ``None``: before they return.
     """
 
     def __init__(self, seed=None, *, locks=False, shift=22):
@@ -310,7 +310,7 @@ class FakeCluster:
             return new
 
     async def rollback_vdi(self, name, tag):
-        """As dog does it: the working VDI is deleted, and the name made anew from a snapshot."""
+        """As dog does it: the working VDI is deleted, and its name is created again from a snapshot."""
         async with self._lock:
             old = self.working(name)
             for index, owner in self.stored_map(old).items():

@@ -62,7 +62,7 @@ def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda d
             there.add(name)
             found.pieces += 1
             found.stored_bytes += size
-    there.settle()
+    there.freeze()
     lists: set[bytes] = set()
     for file, backup in read_many(vault, files):
         found.backups += 1
@@ -151,7 +151,7 @@ def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[B
 def _damaged(vault: Vault, total: int, progress: Progress) -> set[bytes]:
     """The chunks that exist but are corrupt. Unused ones count too, because the next backup may reuse them."""
 
-    def look(piece: tuple[bytes, str, int]) -> tuple[int, bytes | None]:
+    def check_piece(piece: tuple[bytes, str, int]) -> tuple[int, bytes | None]:
         name, file, size = piece
         try:
             vault.load(name)
@@ -163,7 +163,7 @@ def _damaged(vault: Vault, total: int, progress: Progress) -> set[bytes]:
     done = 0
     with ThreadPoolExecutor(AT_ONCE) as pool:
         for number in range(256):
-            for size, name in pool.map(look, pieces(vault, number)):
+            for size, name in pool.map(check_piece, pieces(vault, number)):
                 done += size
                 progress(done, total)
                 if name is not None:

@@ -139,4 +139,4 @@ def _needed(vault: Vault) -> Names:
         for block in unpack_list(data):
             for piece in block.chunks:
                 needed.add(piece)
-    return needed.settle()
+    return needed.freeze()

@@ -28,7 +28,7 @@ class Names:
             self._tidy(name[0])
             self._sizes[name[0]] = max(SMALL, GROWTH * len(self._buckets[name[0]]))
 
-    def settle(self) -> Names:
+    def freeze(self) -> Names:
         """Sorts the set and returns it. After that, any thread may query it, and no names may be added."""
         for number in range(BUCKETS):
             self._tidy(number)

@@ -27,7 +27,7 @@ RUNS = "runs"
 ENDED = ".ended"  # the suffix of the file that marks a run as declared dead
 BEAT_S = 10.0
 DEAD_S = 45.0  # without a heartbeat
-LOOK_S = 1.0
+POLL_S = 1.0
 
 
 class Mark(NamedTuple):
@@ -116,7 +116,7 @@ def living(vault: Vault, run: str) -> Mark | None:
         return None
     deadline = time.monotonic() + DEAD_S
     while not (died := _has_died(first)) and time.monotonic() < deadline:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         now = _read(vault, run)
         if now is None or now != first:
             return now

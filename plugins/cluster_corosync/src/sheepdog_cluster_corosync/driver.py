@@ -123,12 +123,12 @@ class CorosyncSession(ServiceSession):
         while not self.joined:
             await self._until(lambda: history.view is not None)
             try:
-                holder = history.expected().named(self.me)
+                former = history.expected().named(self.me)
             except RecordDamaged as error:
                 self._despair(error)
                 continue
-            if holder is not None and holder.session != self.id:
-                if holder.session not in self._ended:
+            if former is not None and former.session != self.id:
+                if former.session not in self._ended:
                     raise ConfigError(f"{self.me.id.text} is in use by another live sheep of {self.service}")
                 await self._until(partial(self._viewed, history.view))
                 continue
@@ -242,9 +242,9 @@ class CorosyncSession(ServiceSession):
                     history.hear(process, data)
         except RecordDamaged as error:
             self._despair(error)
-        self._look()
+        self._refresh()
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Updates the session from the state of the history, and wakes the waiting tasks."""
         history = self._history
         self.state = history.state
@@ -288,7 +288,7 @@ class CorosyncSession(ServiceSession):
                     self._history.tick()
                 except RecordDamaged as error:
                     self._despair(error)
-                self._look()
+                self._refresh()
 
     def _expire(self) -> None:
         """Ends the session once the other members may have declared it dead."""

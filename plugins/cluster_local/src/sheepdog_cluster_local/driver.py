@@ -140,17 +140,17 @@ class LocalSession(ClusterSession):
         await self._replay()
         give_up_s = time.monotonic() + TAKEN_TIMEOUT_S
         while True:
-            holder = self._state.named(self._me)
-            if holder is None:
+            former = self._state.named(self._me)
+            if former is None:
                 if await self._ask(greeting):
                     break
                 continue
-            reason = self._why_dead(holder)
+            reason = self._why_dead(former)
             if reason is not None:
-                self._report(holder, reason)
+                self._report(former, reason)
             elif time.monotonic() > give_up_s:
                 raise ConfigError(
-                    f"{holder.node.id.text} is in use by another live sheep (pid {Traces.of(holder).pid}) "
+                    f"{former.node.id.text} is in use by another live sheep (pid {Traces.of(former).pid}) "
                     f"of cluster file {self._options.file}"
                 )
             else:

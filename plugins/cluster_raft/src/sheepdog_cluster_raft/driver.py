@@ -239,16 +239,16 @@ class RaftSession(ServiceSession):
             await self._verdict()
             if self._joined:
                 break
-            holder = self.state.named(self.me)
-            if holder is None:
+            former = self.state.named(self.me)
+            if former is None:
                 continue
-            if holder.session in self._ended:
-                await self.append(GroupState.leave_record(holder.session))
+            if former.session in self._ended:
+                await self.append(GroupState.leave_record(former.session))
             else:
-                await self._outlast(holder.session)
+                await self._outlast(former.session)
         self.contact(asked_s)
 
-    async def _outlast(self, holder: bytes) -> None:
+    async def _outlast(self, former: bytes) -> None:
         """Waits until the session that has this node's identity has sent no heartbeat for the timeout and is removed.
 
         It may be this node's own session from before a crash or a restart of the whole cluster. No other member may
@@ -258,7 +258,7 @@ class RaftSession(ServiceSession):
         """
         timeout_s = self._options.timeout_s
         logger.info("%s was in use recently; waiting up to %.1f s", self.me.id.text, timeout_s)
-        first = number = self._last_beat(holder)
+        first = number = self._last_beat(former)
         silent_since_s = time.monotonic()
         probes = 0
         while True:
@@ -270,16 +270,16 @@ class RaftSession(ServiceSession):
             if self._joining is not None:  # a leader answers, and this wait has its own bound
                 self._joining.deadline = anyio.current_time() + self._options.connect_timeout_s
             assert self._latest is not None, "an entry was applied, but none was seen"
-            if holder not in self._latest.before.members:
+            if former not in self._latest.before.members:
                 return
-            last = self._last_beat(holder)
+            last = self._last_beat(former)
             # One heartbeat may have been in flight when its sender died.
             if last > first + 1:
                 raise ConfigError(f"{self.me.id.text} is in use by another live sheep of raft {self._options.text}")
             if last != number or now_s - started_s > timeout_s / 3:  # no heartbeat gets through without a quorum
                 number, silent_since_s = last, now_s
             if now_s - silent_since_s > timeout_s:
-                await self._put(death_entry(holder, number))
+                await self._put(death_entry(former, number))
             # Each probe extends the deadline of the join. This pause is well within it, whatever the timeout is.
             await anyio.sleep(min(timeout_s, self._options.connect_timeout_s) / 6)
 

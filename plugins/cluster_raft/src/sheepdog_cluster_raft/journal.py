@@ -193,7 +193,7 @@ class DurableJournal(Journal):
         self._pending: list[bytes] = []
         self._file: int | None = None
         self._end = 0  # the end of the data that is durable in the file
-        self._anew = False  # the file must be rewritten from memory
+        self._must_rewrite = False  # the file must be rewritten from memory
         self._torn_end = 0  # the file has only zeros after this offset
         self._retry_s = 0.0
         self._reserve_s = 0.0  # when to ask again for space that the disk refused
@@ -295,7 +295,7 @@ class DurableJournal(Journal):
 
         :raises OSError: the file may still have its old content.
         """
-        self._anew = True
+        self._must_rewrite = True
         packed = [pack([Frame.HEADER, FILE_VERSION, self._address]), pack([Frame.VOTE, self._term, self._vote])]
         packed += [pack([Frame.ENTRY, index, term, command]) for command, index, term in self._entries]
         data = b"".join(packed)
@@ -303,7 +303,7 @@ class DurableJournal(Journal):
         self._open()
         self._pending.clear()
         self._end = self._torn_end = len(data)
-        self._anew = False
+        self._must_rewrite = False
 
     def _open(self) -> None:
         file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)  # first: ``sync`` succeeds on a closed journal
@@ -372,7 +372,7 @@ class DurableJournal(Journal):
         """Returns whether all changes so far are durable. After a failure it tries again every ``RETRY_S``."""
         if self._file is None:
             return True
-        if not (self._pending or self._anew):
+        if not (self._pending or self._must_rewrite):
             if self.is_cramped:
                 self._reserve()
             return True
@@ -380,13 +380,13 @@ class DurableJournal(Journal):
         if now_s < self._retry_s:
             return False
         try:
-            if self._anew:
+            if self._must_rewrite:
                 self._rewrite()
             else:
                 self._append()
         except OSError as error:
             self._retry_s = now_s + RETRY_S
-            self._anew = True
+            self._must_rewrite = True
             with suppress(OSError):
                 self._erase_tail()
             if self.trouble is None:
@@ -446,7 +446,7 @@ class DurableJournal(Journal):
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         del self._entries[:entryTo]
-        self._anew = True  # at the next ``sync``
+        self._must_rewrite = True  # at the next ``sync``
 
     @overload
     def __getitem__(self, item: int) -> Entry: ...

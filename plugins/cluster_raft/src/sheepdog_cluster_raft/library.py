@@ -417,9 +417,9 @@ def check_reads(connection: Any, acceptable: Callable[[bytes], bool]) -> None:
     read = connection._TcpConnection__processRead
 
     def checked() -> bool:
-        going_on: bool = read()
+        continues: bool = read()
         if acceptable(connection._TcpConnection__readBuffer):
-            return going_on
+            return continues
         connection.disconnect()
         return False
 

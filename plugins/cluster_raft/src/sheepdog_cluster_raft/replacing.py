@@ -23,7 +23,7 @@ from sheepdog_cluster_raft.server import Server
 logger = logging.getLogger(__name__)
 
 REPLACE_S = 25.0
-LOOK_S = 0.1
+POLL_S = 0.1
 ROLE_S = 3.0  # longer than a server needs to change its role
 
 
@@ -61,7 +61,7 @@ async def replace_voter(server: Server, keys: Keyring, old: str | None, new: str
                     server.propose(tuple(voter for voter in voters if voter != old), current)
             elif old not in voters and works and newcomer is not None and old not in newcomer.voters.addresses:
                 return voters
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
     raise ClusterUnavailable(
         f"the raft voters are still {', '.join(server.voters.addresses)}; check that a majority of them and {new} "
         "are running, then run the same command again to resume"
@@ -78,7 +78,7 @@ async def _check(
         raise ConfigError(f"there are {len(voters)} raft voters already, and more would only be slower")
     if old is not None and old not in voters and new not in voters:
         raise ConfigError(f"{old} is not one of the raft voters, which are {', '.join(voters)}")
-    newcomer = await _settled(asked, new)
+    newcomer = await _ask_until_stable(asked, new)
     if newcomer is None:
         raise ConfigError(f"no sheep answers at {new}; start it there first, with the command line of the others")
     if not newcomer.can_vote:
@@ -89,12 +89,12 @@ async def _check(
     for voter in voters:
         answer = await asked(voter)
         if answer is not None and not answer.current:
-            answer = await _settled(asked, voter)
+            answer = await _ask_until_stable(asked, voter)
         if answer is not None and not answer.current:
             raise ConfigError(f"the voter {voter} runs an older release, which takes the voters from its command line")
 
 
-async def _settled(asked: Callable[[str], Awaitable[Answer | None]], address: str) -> Answer | None:
+async def _ask_until_stable(asked: Callable[[str], Awaitable[Answer | None]], address: str) -> Answer | None:
     """Asks the member at this address, and retries while it may be changing its role.
 
     Another caller may be making it a voter, for which it closes its port briefly. It then seems to be absent or, if
@@ -103,6 +103,6 @@ async def _settled(asked: Callable[[str], Awaitable[Answer | None]], address: st
     answer = await asked(address)
     with anyio.move_on_after(ROLE_S):
         while answer is None or not answer.current:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
             answer = await asked(address)
     return answer

@@ -28,7 +28,7 @@ from sheepdog_cluster_raft.voters import Voters
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_S = 1.0
 UNCONNECTED_S = 10.0  # without a connection to a voter, before the status says so
 JOIN_S = 15.0  # an abandoned join must not keep its own thread, and with it the process, for ever
 
@@ -72,7 +72,7 @@ class Server:
         self.complete = True
         """False if this voter may have forgotten entries that it has acknowledged (``epochs``)."""
         self._unconnected_s: dict[str, float] = {}  # by voter, since when it has been disconnected
-        self._looked_s = 0.0
+        self._polled_s = 0.0
         self._noted: Latest | None = None
         self._log: ReplicatedLog | None = None
         self._claimed = ExitStack()
@@ -165,9 +165,9 @@ class Server:
             latest.write(self._options.directory, log.address)
 
     def _note_connections(self, log: ReplicatedLog) -> None:
-        if (now_s := time.monotonic()) - self._looked_s >= LOOK_S:
+        if (now_s := time.monotonic()) - self._polled_s >= POLL_S:
             cut_off = (node.id for node in log.otherNodes if not log.isNodeConnected(node))
-            self._looked_s, self._unconnected_s = now_s, {one: self._unconnected_s.get(one, now_s) for one in cut_off}
+            self._polled_s, self._unconnected_s = now_s, {one: self._unconnected_s.get(one, now_s) for one in cut_off}
 
     def _successor(self, log: ReplicatedLog) -> ReplicatedLog:
         """Replaces a follower with a voter, or a voter with a follower, that continues the same log."""
@@ -227,7 +227,7 @@ class Server:
         if log is None:
             return {}
         leader = log.leader
-        cut_off = sorted(one for one, at_s in self._unconnected_s.items() if self._looked_s - at_s > UNCONNECTED_S)
+        cut_off = sorted(one for one, at_s in self._unconnected_s.items() if self._polled_s - at_s > UNCONNECTED_S)
         return {
             "voters": ",".join(log.voters.addresses),
             "role": "voter" if log.votes else "follower",

@@ -85,7 +85,7 @@ class VotingLog(LibraryServer):
         if self.is_leader:
             self._admit(frozenset())
         elif not self._is_led:
-            self._look_for_leader()
+            self._find_leader()
         super().tick(max(wait_s, self.conf.raftMinTimeout / HEARTBEATS) if self._is_quiet else wait_s)
 
     @property
@@ -102,7 +102,7 @@ class VotingLog(LibraryServer):
     def _is_led(self) -> bool:
         return bool(self.is_leader or monotonic() - self._led_s < self.conf.raftMinTimeout)
 
-    def _look_for_leader(self) -> None:
+    def _find_leader(self) -> None:
         """Asks the other voters, and puts off our candidacy until a majority has no leader."""
         now_s = monotonic()
         due = self.votes and self.election_deadline_s < now_s + PRE_VOTE_S

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import anyio
 
-LOOKS = 8  # checks per session time
+CHECKS = 8  # checks per session time
 
 
 class Pulse:
@@ -34,12 +34,12 @@ class Pulse:
         try:
             while True:
                 self._moved_s = time.monotonic()
-                await anyio.sleep(self._limit_s() / LOOKS)
+                await anyio.sleep(self._limit_s() / CHECKS)
         finally:
             self._ended.set()
 
     def _watch(self) -> None:
-        while not self._ended.wait(self._limit_s() / LOOKS):
+        while not self._ended.wait(self._limit_s() / CHECKS):
             if time.monotonic() - self._moved_s > self._limit_s():
                 self._silent()
                 return

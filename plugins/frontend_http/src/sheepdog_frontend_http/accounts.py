@@ -193,7 +193,7 @@ class Accounts:
                 if await account.find(name):
                     return False
                 for one in (volume_name, f"{volume_name}/allocator"):
-                    await self._create_anew(one, map_, directory=one == volume_name)
+                    await self._recreate(one, map_, directory=one == volume_name)
                 async with aclosing(await self._hypervolumes.open(f"{volume_name}/allocator", user=USER)) as data:
                     check_held(map_)  # or the name may have led to the allocator of another sheep's container
                     await Space.format(data)
@@ -207,7 +207,7 @@ class Accounts:
                     account.directory.placed(slot)
         return True
 
-    async def _create_anew(self, volume: str, map_: HeldMap, *, directory: bool) -> None:
+    async def _recreate(self, volume: str, map_: HeldMap, *, directory: bool) -> None:
         """Creates an empty hypervolume. Replaces one that a crash left while creating or deleting a container.
 
         :raises BadName: the volume of that name has data.
@@ -278,7 +278,7 @@ class Accounts:
     async def bucket(self, account_name: str, name: str, *, visit: bool = False) -> AsyncIterator[Bucket]:
         """The open container.
 
-        :param visit: do not keep it open for this use, unless the keeper has hidden onodes to clean up in it.
+        :param visit: do not keep it open for this use, unless the collector has hidden onodes to clean up in it.
         :raises NoContainer: there is none, or it was deleted inside the block.
         :raises NoAccount: its account does not exist.
         """

@@ -33,7 +33,7 @@ import anyio
 
 from sheepdog.api import Buffer, HeldMap, Hypervolume, Services, SheepdogError, data_oid
 from sheepdog_frontend_http.demand import OnDemand
-from sheepdog_frontend_http.directory import Directory, Look
+from sheepdog_frontend_http.directory import Directory, Search
 from sheepdog_frontend_http.hidden import (
     MULTIPART,
     UPLOAD,
@@ -192,18 +192,18 @@ class Container:
         with anyio.fail_after(FIND_S):
             return (await self._search(name, FIRST_READ_BYTES))[0]
 
-    async def _search(self, name: bytes, read_bytes: int, map_: HeldMap | None = None) -> tuple[Found | None, Look]:
+    async def _search(self, name: bytes, read_bytes: int, map_: HeldMap | None = None) -> tuple[Found | None, Search]:
         while True:
-            look = await self.directory.look(name, read_bytes, map_)
-            if look.found is None:
-                return None, look
-            slot, data = look.found
+            search = await self.directory.search(name, read_bytes, map_)
+            if search.found is None:
+                return None, search
+            slot, data = search.found
             more = ONODE_BYTES + extents_bytes(data)
             if more > len(data):
                 data = await self.volume.read(slot, 0, more) or b"\0"
             onode = self._unpack(slot, data)
             if onode is not None and onode.name == name:
-                return Found(slot, onode, memoryview(data)[ONODE_BYTES:] if onode.inline else b""), look
+                return Found(slot, onode, memoryview(data)[ONODE_BYTES:] if onode.inline else b""), search
 
     def _unpack(self, slot: int, data: Buffer) -> Onode | None:
         try:
@@ -278,7 +278,7 @@ class Container:
         """
         required = [*sources, *needs]
         async with self._exclusive(name, *(one.onode.name for one in required)) as map_:
-            old, look = await self._search(name, ONODE_BYTES, map_ if puts else None)
+            old, search = await self._search(name, ONODE_BYTES, map_ if puts else None)
             if whole and old is not None:
                 old = await self.whole(old)
             if required:
@@ -286,7 +286,7 @@ class Container:
             new = decide(old)
             if new is None and old is None:
                 return None
-            return await self._replace(map_, name, old, look, new, sources)
+            return await self._replace(map_, name, old, search, new, sources)
 
     async def _check(self, found: Found) -> None:
         """:raises Changed: the hidden onode is gone or condemned."""
@@ -299,7 +299,7 @@ class Container:
         map_: HeldMap,
         name: bytes,
         old: Found | None,
-        look: Look | None,
+        search: Search | None,
         new: tuple[Onode, Buffer] | None,
         sources: Sequence[Found] = (),
     ) -> Found | None:
@@ -311,7 +311,7 @@ class Container:
         reserved: list[int] = []
         try:
             for one in ([] if old else [name]) + ([garbage_name(left)] if left else []):
-                reserved.append(await self.directory.place(one, look if one == name else None))
+                reserved.append(await self.directory.place(one, search if one == name else None))
             check_held(map_)  # or a later hold's page would count the change from an outdated ``old``
         except BaseException:
             if reserved:  # resolving this record releases the reserved blocks
@@ -469,7 +469,7 @@ class Container:
             self._turn = map_.turn
         left = self._abandoned()
         for record in left:
-            await self._settle(record, map_)
+            await self._finish_pending(record, map_)
         if not all(record.simple for record in left):
             logger.info("container %s: resolving an interrupted change", self.name)
             await self._save_page(map_)
@@ -478,7 +478,7 @@ class Container:
     async def closing(self) -> AsyncIterator[bool]:
         """Yields whether the container is empty, and if so closes it for changes unless the block raises."""
         async with AsyncExitStack() as stack:
-            for _ in range(CHANGES_MAX):  # waits for the changes in progress, including the keeper's
+            for _ in range(CHANGES_MAX):  # waits for the changes in progress, including the collector's
                 await stack.enter_async_context(self._places)
             await stack.enter_async_context(self.holding())
             async with self._save_lock:
@@ -513,7 +513,7 @@ class Container:
                 self._page.note(slot)
             await self._save_page(map_)
 
-    async def _settle(self, record: Pending, map_: HeldMap) -> None:
+    async def _finish_pending(self, record: Pending, map_: HeldMap) -> None:
         """Completes or rolls back an interrupted change. It can be repeated after a failure."""
         slots = [slot for slot in (record.slot, record.garbage, record.source) if slot != NO_SLOT]
         now = await self.at(record.slot)
@@ -535,7 +535,9 @@ class Container:
         check_held(map_)  # or the page in memory may belong to a later hold
         # no await until the page is fully updated
         self._page.count_change(record, None if now is None else now.size)
-        self._page.hidden += (record.garbage != NO_SLOT) + record.hidden  # too many at worst; the keeper corrects that
+        self._page.hidden += (
+            record.garbage != NO_SLOT
+        ) + record.hidden  # too many at worst; the collector corrects that
         for slot in slots:
             self.directory.placed(slot)
             self._page.note(slot)
@@ -550,11 +552,11 @@ class Container:
         head = await self.load(onode.name) if onode.name.startswith(MULTIPART) else None
         slots = [slot]
 
-        async def look_for(name: bytes) -> None:
+        async def find_part(name: bytes) -> None:
             if (part := await self.find(name)) is not None:
                 slots.append(part.slot)
 
-        await for_each(represented(head.onode, head.data) if head else [], look_for)
+        await for_each(represented(head.onode, head.data) if head else [], find_part)
         return slots
 
     # ---- hidden onodes
@@ -604,7 +606,7 @@ class Container:
         """Removes a hidden onode and frees its blocks. Returns False if it was already gone or has to stay.
 
         :param untouched: it stays if it was touched since ``found``.
-        :raises SheepdogError: the onode may remain, and the keeper removes it later.
+        :raises SheepdogError: the onode may remain, and the collector removes it later.
         """
         async with self._exclusive(found.onode.name) as map_:
             now = await self.find(found.onode.name)

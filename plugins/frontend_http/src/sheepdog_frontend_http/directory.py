@@ -15,7 +15,7 @@ EMPTY = bytes(PAGE_BYTES)
 CHANGED_MAX = 4096  # many more blocks than can change during one search for a free block
 
 
-class Look:
+class Search:
     """The result of one search: the blocks that it has probed, and the record if it was found."""
 
     def __init__(self, began: int) -> None:
@@ -42,54 +42,54 @@ class Directory:
 
     async def find(self, name: bytes) -> tuple[int, Buffer] | None:
         """(block, its beginning) of the record; ``None``: there is none of that name."""
-        return (await self.look(name)).found
+        return (await self.search(name)).found
 
-    async def look(self, name: bytes, read_bytes: int = 0, map_: HeldMap | None = None) -> Look:
+    async def search(self, name: bytes, read_bytes: int = 0, map_: HeldMap | None = None) -> Search:
         """Searches for a name.
 
         :param read_bytes: of each block, if fewer than usual are needed.
         :param map_: saves asking every node for a block that does not exist. A block is in the map before it exists.
         """
-        look = Look(self._changes)
+        search = Search(self._changes)
         slot = slot_of(name)
         while True:
             absent = map_ is not None and not map_.has(slot)
             data = None if absent else await self.volume.read(slot, 0, read_bytes or self._read_bytes)
-            look.passed.append(slot)
+            search.passed.append(slot)
             if data is None:
-                look.end = slot
-                return look
+                search.end = slot
+                return search
             if named(data, name):
-                look.found = slot, data
-                return look
+                search.found = slot, data
+                return search
             if not data[0] and data[: len(PRIVATE)] != PRIVATE:
-                look.empty.append(slot)
+                search.empty.append(slot)
             slot = (slot + 1) % SLOTS
 
-    async def place(self, name: bytes, look: Look | None = None) -> int:
+    async def place(self, name: bytes, search: Search | None = None) -> int:
         """Reserves a block for a new record of that name. Other tasks of this sheep cannot get it until ``placed``.
 
-        :param look: an earlier search that found no such record.
+        :param search: an earlier search that found no such record.
         """
         while True:
-            look = look or await self.look(name)
-            empty = next((slot for slot in look.empty if slot not in self._reserved), None)
-            end = look.end
+            search = search or await self.search(name)
+            empty = next((slot for slot in search.empty if slot not in self._reserved), None)
+            end = search.end
             if empty is None:
-                while end in self._reserved or (end != look.end and await self.volume.read(end, 0, 1) is not None):
+                while end in self._reserved or (end != search.end and await self.volume.read(end, 0, 1) is not None):
                     end = (end + 1) % SLOTS
-                    look.passed.append(end)
+                    search.passed.append(end)
             chosen = end if empty is None else empty
-            if self._pinned.intersection(look.passed):
+            if self._pinned.intersection(search.passed):
                 await self._next_change()
-            elif chosen not in self._reserved and all(self._changed.get(at, 0) <= look.began for at in look.passed):
+            elif chosen not in self._reserved and all(self._changed.get(at, 0) <= search.began for at in search.passed):
                 # No await since the check, so the probe sequence up to the block is unchanged.
                 start = slot_of(name)
                 between = {slot for slot in self._reserved if (slot - start) % SLOTS < (chosen - start) % SLOTS}
                 self._before[chosen] = between
                 self._reserved.add(chosen)
                 return chosen
-            look = None
+            search = None
 
     def placed(self, slot: int) -> None:
         """Ends the reservation and the pin of the block, so that the records after it can be found."""

@@ -102,7 +102,7 @@ class Expiry:
         for upload in await uploads_of(bucket):
             if any(rule.aborts(upload.key.encode(), upload.head.onode.created, now) for rule in rules):
                 await _check_rules(bucket, stored)
-                aborted += await bucket.container.release(upload.head)  # the keeper frees its parts
+                aborted += await bucket.container.release(upload.head)  # the collector frees its parts
         for prefix in _prefixes(rules):
             start, more = b"", True
             while more:

@@ -15,7 +15,7 @@ from sheepdog_frontend_http.tasks import one_error
 
 PIECE_BYTES = 1024 * 1024
 AHEAD = 3  # pieces that are read while others are sent
-CHECK_S = 1.0  # the blocks of a version stay for this long after ``keep`` began; at most ``keeper.SETTLE_S``
+CHECK_S = 1.0  # the blocks of a version stay for this long after ``keep`` began; at most ``collector.FREE_DELAY_S``
 
 
 class Vanished(Exception):

@@ -47,8 +47,8 @@ class Records:
         """Writes the record. After a failure it may still have its old content."""
         block = pack_record(name, content)
         async with self._names.all([name]):
-            look = await self._directory.look(name)
-            slot = look.found[0] if look.found else await self._directory.place(name, look)
+            search = await self._directory.search(name)
+            slot = search.found[0] if search.found else await self._directory.place(name, search)
             self._directory.pin(slot)  # no journal would bridge this block for an onode after it
             try:
                 await map_.add([slot])

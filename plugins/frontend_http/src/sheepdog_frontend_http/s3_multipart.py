@@ -269,7 +269,7 @@ async def _parts(container: Container, upload: Multipart, wanted: Sequence[Liste
     """:raises S3Error: a listed part is missing, or has another ETag or checksum."""
     found: dict[int, Found] = {}
 
-    async def look(listed: Listed) -> None:
+    async def inspect(listed: Listed) -> None:
         part = await container.find(part_name(upload.head.onode.name, listed.number))
         if part is None or part.onode.etag != listed.etag:
             if await container.find(upload.head.onode.name) is None:
@@ -280,7 +280,7 @@ async def _parts(container: Container, upload: Multipart, wanted: Sequence[Liste
                 raise S3Error("InvalidPart", f"Part {listed.number} has another {kind.upper()}")
         found[listed.number] = part
 
-    await for_each(wanted, look)
+    await for_each(wanted, inspect)
     return [found[listed.number] for listed in wanted]
 
 
@@ -346,7 +346,7 @@ async def abort(call: Call) -> None:
     """AbortMultipartUpload: ends the upload and frees its parts."""
     async with call.open() as bucket:
         upload = await _upload(bucket.container, call)
-        if not await bucket.container.release(upload.head):  # the keeper now treats its parts as orphans
+        if not await bucket.container.release(upload.head):  # the collector now treats its parts as orphans
             raise _no_upload()
         await bucket.index.refresh()
         for entry in await bucket.index.hidden(upload.head.onode.name + b"/"):

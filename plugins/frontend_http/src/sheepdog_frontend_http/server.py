@@ -10,9 +10,9 @@ from anyio.abc import TaskStatus
 
 from sheepdog.api import ConfigError, FrontEnd, FrontEndContext, HttpLimits, HttpServer, Services, TransportError
 from sheepdog_frontend_http.accounts import Accounts
+from sheepdog_frontend_http.collector import Collector
 from sheepdog_frontend_http.expiry import Expiry
 from sheepdog_frontend_http.http import SILENCE_S, Answer, ClientGone, Malformed, Receive, Request, Scope, Send
-from sheepdog_frontend_http.keeper import Keeper
 from sheepdog_frontend_http.options import Options, load_certificate
 from sheepdog_frontend_http.s3 import S3
 from sheepdog_frontend_http.swift import AUTH, VERSION, Swift
@@ -44,12 +44,12 @@ class HttpFrontEnd(FrontEnd):
         users = Users(context.volumes, context.services.clock)
         application = Application(options, accounts, users, context.services)
         server = HttpServer("http", application, context.services, LIMITS, certificate)
-        keeper = Keeper(accounts, context.services.clock)
+        collector = Collector(accounts, context.services.clock)
         try:
             addresses = await _listen(server, options)
             logger.info("http service listen at %s (%s)", ", ".join(addresses), ", ".join(options.drivers))
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(keeper.run)
+                tasks.start_soon(collector.run)
                 if "s3" in options.drivers:
                     tasks.start_soon(application.expiry.run)
                 task_status.started(addresses)

@@ -2,7 +2,7 @@
 
 Small objects stay in memory until their onode is written. Larger ones are written to blocks of the data volume as they
 arrive, and a hidden onode (``UPLOAD``) owns the blocks meanwhile. An upload that fails frees them. If its sheep dies,
-another sheep's ``keeper`` frees them once the hidden onode has not been touched for a while.
+another sheep's ``collector`` frees them once the hidden onode has not been touched for a while.
 
 A touch is thus a lease on the blocks. The upload starts a write only while the write is sure to end within the lease.
 """
@@ -32,7 +32,7 @@ WRITES_MAX = 2  # block writes in flight for one upload
 HASH_HERE_BYTES = 64 * 1024  # less is hashed at once, without a worker thread
 STORE_S = 25.0  # for one block
 TOUCH_S = 8.0  # the interval of touches, which show other sheep that the upload is alive
-LEASE_S = 30.0  # a write may start this long after a touch; with STORE_S that is less than ``keeper.SILENCE_S``
+LEASE_S = 30.0  # a write may start this long after a touch; with STORE_S that is less than ``collector.SILENCE_S``
 CLEANUP_S = 30.0
 
 
@@ -275,7 +275,7 @@ async def claim(container: Container, name: bytes, check: Callable[[Found | None
 
 
 async def discard(container: Container, found: Found) -> None:
-    """Removes a hidden onode and frees its blocks. If that fails, the keeper does it later."""
+    """Removes a hidden onode and frees its blocks. If that fails, the collector does it later."""
     with anyio.move_on_after(CLEANUP_S, shield=True), suppress(SheepdogError, TimeoutError, Gone):
         if await container.at(found.slot) is not None:  # usually a commit has taken it
             await container.release(found)

@@ -272,7 +272,7 @@ class Connection:
             while not self._closing and not self.channel.is_there():
                 await anyio.sleep(CLIENT_POLL_S)
         finally:
-            self.go_on()
+            self.resume()
 
     def _over(self) -> bool:
         return (
@@ -309,11 +309,11 @@ class Connection:
         self.negotiation.option(code, data)
 
     def hold(self) -> None:
-        """Nothing more is read until ``go_on``."""
+        """Nothing more is read until ``resume``."""
         self._negotiating = True
         self.decoder.blocked = True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resumes reading after ``hold``."""
         self._negotiating = False
         self._balance()
@@ -347,7 +347,7 @@ class Connection:
         self._negotiating = False
         if held is not None and not self._closing:
             held()
-        self.go_on()
+        self.resume()
 
     def report_growth_again(self) -> None:
         """The next request is held back again, because the client still has the old size."""
@@ -358,7 +358,7 @@ class Connection:
         self._held = None
         staying = not self._closing and not self._finished
         self.finish()
-        self.go_on()
+        self.resume()
         return staying
 
     def _tell_ended(self) -> None:

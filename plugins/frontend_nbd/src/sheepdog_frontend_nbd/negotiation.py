@@ -210,7 +210,7 @@ class Negotiation:
                 logger.exception("nbd client %s: option %d failed", connection.channel.remote, code)
                 connection.finish()
             finally:
-                connection.go_on()
+                connection.resume()
 
         self.spawn(run)
 
@@ -219,8 +219,8 @@ class Negotiation:
         channel = self._connection.channel
         return f"nbd {channel.local if channel.remote == 'unix:' else channel.remote}"  # clients' sockets have no name
 
-    async def _open(self, name: bytes, *, look_only: bool = False) -> tuple[Volume, bool]:
-        read_only = self._read_only or look_only
+    async def _open(self, name: bytes, *, info_only: bool = False) -> tuple[Volume, bool]:
+        read_only = self._read_only or info_only
         return await open_requested(self._volumes, decode(name), read_only=read_only, user=self._user)
 
     async def _serve(self, name: bytes) -> Volume:
@@ -252,13 +252,13 @@ class Negotiation:
         self._reconnects.arrived(name)
         return volume
 
-    async def _look(self, name: bytes) -> VolumeInfo:
+    async def _describe(self, name: bytes) -> VolumeInfo:
         """Describes an export, even an encrypted one whose key is missing.
 
         Clients that list exports ask about each one, and give up at the first error.
         """
         try:
-            volume, _ = await self._open(name, look_only=True)
+            volume, _ = await self._open(name, info_only=True)
         except KeyMissing:
             for info in await self._volumes.list():
                 if info.encrypted and decode(name) in (export_name(info), export_name(info) + RECONNECT):
@@ -276,7 +276,7 @@ class Negotiation:
 
     async def _info(self, code: int, name: bytes, kinds: list[int]) -> None:
         connection = self._connection
-        info = await self._look(name) if code == Option.INFO else (await self._serve(name)).info
+        info = await self._describe(name) if code == Option.INFO else (await self._serve(name)).info
         flags = export_flags(read_only=self._read_only or info.snapshot, structured=self._structured)
         replies = [protocol.export_info(code, info.size_bytes, flags), protocol.block_size_info(code)]
         if Info.NAME in kinds:
@@ -288,7 +288,7 @@ class Negotiation:
             self._announce(info)
 
     async def _meta_context(self, code: int, name: bytes, queries: list[bytes]) -> None:
-        export = await self._look(name)
+        export = await self._describe(name)
         allocation = BASE_ALLOCATION.encode() in queries
         bases = await self._bitmaps.find(export, queries, self._user)
         bitmaps = list(bases)

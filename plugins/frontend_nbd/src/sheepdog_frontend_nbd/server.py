@@ -88,10 +88,10 @@ class _Server:
         elif full:
             logger.warning("nbd client %s is refused: %d are connected", channel.remote, len(self._clients))
             channel.abort()
-            return _Nobody()
+            return _NullReceiver()
         if self._all_gone is not None:
             channel.abort()
-            return _Nobody()
+            return _NullReceiver()
         client = _Client(self, channel)
         self._handshakes.begin(channel)
         self._clients[client] = None
@@ -128,7 +128,7 @@ class _Server:
             # A man in the middle could have injected these bytes, to pass them off as part of the TLS session.
             logger.info("nbd client %s is disconnected: bytes between STARTTLS and its answer", client.channel.remote)
             client.channel.abort()
-            client.receiver = _Nobody(lambda: self.gone(client))
+            client.receiver = _NullReceiver(lambda: self.gone(client))
             return
 
         def protected(channel: Channel) -> Receiver:
@@ -202,7 +202,7 @@ class _Client:
     __slots__ = ("_server", "channel", "connection", "receiver")
 
     connection: Connection
-    receiver: Connection | api.TlsChannel | _Nobody
+    receiver: Connection | api.TlsChannel | _NullReceiver
 
     def __init__(self, server: _Server, channel: Channel) -> None:
         self._server = server
@@ -236,7 +236,7 @@ class _Client:
         self.receiver.writable()
 
 
-class _Nobody:
+class _NullReceiver:
     """The receiver of a connection that is being refused or disconnected."""
 
     def __init__(self, ended: Callable[[], None] = lambda: None) -> None:

@@ -125,7 +125,7 @@ class Mirror:
         return Sent(self._transfers.objects, self._transfers.sent_bytes)
 
     def _run(self, names: Sequence[str], replace: bool) -> None:
-        pairs = self._look(names, replace)
+        pairs = self._sendable(names, replace)
         identities = self._source.identities(pair.volume for pair in pairs.values() if pair.volume)
         pairs = self._end_interrupted(pairs)
         now = time.time()
@@ -140,7 +140,7 @@ class Mirror:
 
     # ---- the state of both clusters
 
-    def _look(self, names: Iterable[str], replace: bool) -> dict[str, _Pair]:
+    def _sendable(self, names: Iterable[str], replace: bool) -> dict[str, _Pair]:
         """The volumes that may be sent. The others are in ``failed``."""
         notes = orders.settings(self._target.call, INCOMPLETE)
         pairs = {
@@ -230,7 +230,7 @@ class Mirror:
         names = [state.name for states in runs.values() for state in states]
         for name in names:
             self.failed.pop(name, None)  # a state that cannot be completed must not block new ones
-        return {name: pair for name, pair in pairs.items() if name not in names} | self._look(names, replace=False)
+        return {name: pair for name, pair in pairs.items() if name not in names} | self._sendable(names, replace=False)
 
     # ---- one state
 

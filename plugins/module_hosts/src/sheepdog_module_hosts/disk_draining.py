@@ -34,7 +34,7 @@ from sheepdog_module_hosts.tables import HostTables
 logger = logging.getLogger(__name__)
 
 POLL_S = 1.0
-AGAIN_LOOKS = 30  # polls between two recoveries, while some shards cannot be moved
+AGAIN_POLLS = 30  # polls between two recoveries, while some shards cannot be moved
 
 
 def _work(node: NodeId, path: str) -> Work:
@@ -158,13 +158,13 @@ class DiskDrains(Kind):
         return path in disks and len(disks) > 1
 
     async def _emptied(self, path: str) -> bool:
-        idle_looks = 0
+        idle_polls = 0
         while self.path(self._state.me.id) == path and self._can_leave(path):
             if self._state.serving and not self._member.is_recovering():
                 if not await self._member.uses_disk(path):
                     return self._can_leave(path)
-                idle_looks += 1
-                if idle_looks % AGAIN_LOOKS == 0:
+                idle_polls += 1
+                if idle_polls % AGAIN_POLLS == 0:
                     self._member.recover()
             await anyio.sleep(POLL_S)
         return False

@@ -1,6 +1,6 @@
 """The implementations of the arithmetic: ISA-L, zfec and plain Python. All give the same bytes.
 
-A coder only multiplies shards (``strips`` in the code) by a matrix. ISA-L is preferred: 4+2 encodes at about 11 GB/s on
+A coder only multiplies shards by a matrix. ISA-L is preferred: 4+2 encodes at about 11 GB/s on
 one core, against 0.9 for zfec and 0.2 for plain Python. It is called through ctypes, which releases the GIL meanwhile.
 Each coder is tested on a known stripe before it is used.
 """
@@ -32,16 +32,16 @@ class Coder(ABC):
     name: str
 
     @abstractmethod
-    def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
+    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
         """The parity shards of the d data shards, in order."""
 
     @abstractmethod
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         """The wanted shards, in that order, from any d others."""
 
-    def complete(self, code: Code, strips: memoryview, length: int, distance: int) -> None:
-        """Writes the parity shards after the data shards in ``strips``, where one begins every ``distance`` bytes."""
-        places = [strips[at : at + length] for at in range(0, (code.data + code.parity) * distance, distance)]
+    def complete(self, code: Code, shards: memoryview, length: int, distance: int) -> None:
+        """Writes the parity shards after the data shards in ``shards``, where one begins every ``distance`` bytes."""
+        places = [shards[at : at + length] for at in range(0, (code.data + code.parity) * distance, distance)]
         for place, parity in zip(places[code.data :], self.encode(code, places[: code.data]), strict=True):
             place[:] = parity
 
@@ -71,32 +71,32 @@ class IsalCoder(Coder):
         sources, given = pointers.buffer_info()[0], len(rows[0])
         self._encode_data(length, given, len(rows), self._tables(rows), sources, sources + given * pointers.itemsize)
 
-    def _combine(self, rows: Matrix, strips: Sequence[Buffer]) -> list[Buffer]:
-        length = len(strips[0])
-        assert set(map(len, strips)) == {length} and len(strips) == len(rows[0])
+    def _combine(self, rows: Matrix, shards: Sequence[Buffer]) -> list[Buffer]:
+        length = len(shards[0])
+        assert set(map(len, shards)) == {length} and len(shards) == len(rows[0])
         results = [new_strips(length) for _ in rows]
         if length:
-            views = [_writable(strip) for strip in strips]
+            views = [_writable(shard) for shard in shards]
             self._compute(rows, [_address(view) for view in (*views, *results)], length)
         return list(results)
 
-    def complete(self, code: Code, strips: memoryview, length: int, distance: int) -> None:
+    def complete(self, code: Code, shards: memoryview, length: int, distance: int) -> None:
         span = (code.data + code.parity) * distance
-        assert 0 < length <= distance and span - distance + length <= len(strips), (length, distance, len(strips))
-        first = _address(strips)
+        assert 0 < length <= distance and span - distance + length <= len(shards), (length, distance, len(shards))
+        first = _address(shards)
         self._compute(code.parity_rows, range(first, first + span, distance), length)
 
-    def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
-        return self._combine(code.parity_rows, strips)
+    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
+        return self._combine(code.parity_rows, shards)
 
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         sources = tuple(sorted(parts))[: code.data]
         return self._combine(code.recipe(sources, tuple(wanted)), [parts[index] for index in sources])
 
 
-def _writable(strip: Buffer) -> memoryview:
+def _writable(shard: Buffer) -> memoryview:
     """A writable view or copy, because ctypes only gives the address of writable memory."""
-    view = memoryview(strip)
+    view = memoryview(shard)
     return memoryview(bytearray(view)) if view.readonly else view
 
 
@@ -118,9 +118,9 @@ class ZfecCoder(Coder):
         self._encoder = lru_cache(maxsize=64)(zfec.Encoder)
         self._decoder = lru_cache(maxsize=64)(zfec.Decoder)
 
-    def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
+    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
         total = code.data + code.parity
-        return list(self._encoder(code.data, total).encode(list(strips), list(range(code.data, total))))
+        return list(self._encoder(code.data, total).encode(list(shards), list(range(code.data, total))))
 
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         total = code.data + code.parity
@@ -134,20 +134,20 @@ class PythonCoder(Coder):
 
     name = "python"
 
-    def _combine(self, rows: Matrix, strips: Sequence[Buffer]) -> list[Buffer]:
-        length = len(strips[0])
-        plain = [bytes(strip) for strip in strips]
+    def _combine(self, rows: Matrix, shards: Sequence[Buffer]) -> list[Buffer]:
+        length = len(shards[0])
+        plain = [bytes(shard) for shard in shards]
         results: list[Buffer] = []
         for row in rows:
             total = 0
-            for factor, strip in zip(row, plain, strict=True):
+            for factor, shard in zip(row, plain, strict=True):
                 if factor:
-                    total ^= int.from_bytes(strip.translate(product_table(factor)), "little")
+                    total ^= int.from_bytes(shard.translate(product_table(factor)), "little")
             results.append(total.to_bytes(length, "little"))
         return results
 
-    def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
-        return self._combine(code.parity_rows, strips)
+    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
+        return self._combine(code.parity_rows, shards)
 
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         sources = tuple(sorted(parts))[: code.data]
@@ -168,15 +168,15 @@ def make_coder(name: str) -> Coder:
     coder = CODERS[name]()
     code = make_code(4, 2)
     data = bytes(i % 251 for i in range(512))
-    strips: list[Buffer] = [data[i : i + 128] for i in range(0, 512, 128)]
-    reference = PythonCoder().encode(code, strips)
-    parity = coder.encode(code, strips)
+    shards: list[Buffer] = [data[i : i + 128] for i in range(0, 512, 128)]
+    reference = PythonCoder().encode(code, shards)
+    parity = coder.encode(code, shards)
     completed = memoryview(bytearray(data + bytes(256)))
     coder.complete(code, completed, 128, 128)
-    if [bytes(strip) for strip in parity] != reference or completed[512:] != b"".join(reference):
+    if [bytes(shard) for shard in parity] != reference or completed[512:] != b"".join(reference):
         raise CoderUnavailable(f"{name} encodes a known stripe wrongly")
-    lost = coder.reconstruct(code, {0: strips[0], 2: strips[2], 4: parity[0], 5: parity[1]}, [1, 3])
-    if [bytes(strip) for strip in lost] != [strips[1], strips[3]]:
+    lost = coder.reconstruct(code, {0: shards[0], 2: shards[2], 4: parity[0], 5: parity[1]}, [1, 3])
+    if [bytes(shard) for shard in lost] != [shards[1], shards[3]]:
         raise CoderUnavailable(f"{name} decodes a known stripe wrongly")
     return coder
 

@@ -26,7 +26,7 @@ from sheepdog_redundancy_ec.galois import POLYNOMIAL, make_code
 
 STRIPE_BYTES = 512  # of the classic layout
 PART_BYTES = 256 << 10  # encoded right after they are split, while they are still in the CPU's cache
-DATA_STRIPS = (2, 4, 8, 16)
+DATA_SHARDS = (2, 4, 8, 16)
 PARITY_MAX = 15
 
 
@@ -36,7 +36,7 @@ def unpack_policy(policy: int) -> tuple[int, int]:
     :raises ConfigError: it is not an erasure code.
     """
     data, parity = (policy >> 4) * 2, policy & 15
-    if not 0 <= policy <= 0xFF or data not in DATA_STRIPS or not 1 <= parity <= PARITY_MAX:
+    if not 0 <= policy <= 0xFF or data not in DATA_SHARDS or not 1 <= parity <= PARITY_MAX:
         raise ConfigError(
             f"policy {policy:#04x} is not an erasure code; use 2, 4, 8 or 16 data shards and 1 to 15 parity shards"
         )
@@ -49,19 +49,19 @@ class ErasureScheme(RedundancyScheme):
     :param unit_bytes: 0 for the classic layout.
     """
 
-    __slots__ = ("_code", "_coder", "_data", "_shards", "_strip_bytes", "_stripe_bytes", "_with_units")
+    __slots__ = ("_code", "_coder", "_data", "_shards", "_stripe_bytes", "_unit_bytes", "_with_units")
 
     def __init__(self, data: int, parity: int, coder: Coder, unit_bytes: int = 0) -> None:
         self._code = make_code(data, parity)
         self._coder = coder
         self._data = data
         self._shards = data + parity
-        self._strip_bytes = unit_bytes or STRIPE_BYTES // data
-        self._stripe_bytes = self._strip_bytes * data
+        self._unit_bytes = unit_bytes or STRIPE_BYTES // data
+        self._stripe_bytes = self._unit_bytes * data
         self._with_units: dict[int, ErasureScheme] = {}
 
     def __repr__(self) -> str:
-        return f"ErasureScheme({self._data}:{self._code.parity}, unit_bytes={self._strip_bytes})"
+        return f"ErasureScheme({self._data}:{self._code.parity}, unit_bytes={self._unit_bytes})"
 
     @property
     def policy(self) -> int:
@@ -91,7 +91,7 @@ class ErasureScheme(RedundancyScheme):
         return self._with_units[unit_bytes]
 
     def shard_bytes(self, object_bytes: int) -> int:
-        return -(-object_bytes // self._stripe_bytes) * self._strip_bytes
+        return -(-object_bytes // self._stripe_bytes) * self._unit_bytes
 
     def widen(self, offset_bytes: int, length_bytes: int) -> tuple[int, int]:
         start = offset_bytes // self._stripe_bytes * self._stripe_bytes
@@ -105,36 +105,36 @@ class ErasureScheme(RedundancyScheme):
         )
         count, stripes = self._data, memoryview(data)
         length = len(data) // count
-        strips = new_strips(length * self._shards)
+        shards = new_strips(length * self._shards)
         for at in range(0, len(data), PART_BYTES):
-            part, target = stripes[at : at + PART_BYTES], strips[at // count :]
-            gather_strips(target, part, count, self._strip_bytes, length)
+            part, target = stripes[at : at + PART_BYTES], shards[at // count :]
+            gather_strips(target, part, count, self._unit_bytes, length)
             self._coder.complete(self._code, target, len(part) // count, length)
         offset = offset_bytes // count
-        return [ShardWrite(k, offset, strips[k * length : (k + 1) * length]) for k in range(self._shards)]
+        return [ShardWrite(k, offset, shards[k * length : (k + 1) * length]) for k in range(self._shards)]
 
     def _needed(self, offset: int, length: int) -> dict[int, tuple[int, int]]:
         """Data shard -> (first byte, byte after the last) of its file that the range covers."""
-        width = self._strip_bytes
+        width = self._unit_bytes
         unit, inside = divmod(offset, width)
         if inside + length <= width:
             start = unit // self._data * width + inside
             return {unit % self._data: (start, start + length)}
         first_stripe, first_byte = divmod(offset, self._stripe_bytes)
         last_stripe, last_byte = divmod(offset + length - 1, self._stripe_bytes)
-        first_strip, first_inside = divmod(first_byte, width)
-        last_strip, last_inside = divmod(last_byte, width)
+        first_shard, first_inside = divmod(first_byte, width)
+        last_shard, last_inside = divmod(last_byte, width)
         needed = {}
         for index in range(self._data):
             start = first_stripe * width
-            if index == first_strip:
+            if index == first_shard:
                 start += first_inside
-            elif index < first_strip:
+            elif index < first_shard:
                 start += width
             end = last_stripe * width
-            if index == last_strip:
+            if index == last_shard:
                 end += last_inside + 1
-            elif index < last_strip:
+            elif index < last_shard:
                 end += width
             if start < end:
                 needed[index] = (start, end)
@@ -181,14 +181,14 @@ class ErasureScheme(RedundancyScheme):
         for index, (low, high) in needed.items():
             start, data = got[index]
             self._place(
-                result, memoryview(data)[low - start : high - start], index, low - first_stripe * self._strip_bytes
+                result, memoryview(data)[low - start : high - start], index, low - first_stripe * self._unit_bytes
             )
         skip = offset_bytes - first_stripe * self._stripe_bytes
         return result[skip : skip + length_bytes]
 
     def _place(self, result: memoryview, data: memoryview, index: int, position: int) -> None:
         """Copies ``data``, which starts at ``position`` of shard ``index``, into the whole stripes in ``result``."""
-        width = self._strip_bytes
+        width = self._unit_bytes
         head = min(-position % width, len(data))
         tail = (len(data) - head) % width
         if head:
@@ -212,7 +212,7 @@ class ErasureScheme(RedundancyScheme):
 
     def verify(self, parts: Mapping[int, Buffer]) -> bool:
         parity = self._coder.encode(self._code, [parts[index] for index in range(self._data)])
-        return all(bytes(strip) == bytes(parts[self._data + number]) for number, strip in enumerate(parity))
+        return all(bytes(shard) == bytes(parts[self._data + number]) for number, shard in enumerate(parity))
 
 
 class ErasureFactory(RedundancyFactory):

@@ -43,7 +43,7 @@ class PackedBatches(PackedReads):
                 for _, group in groupby(new, lambda one: (one.key.oid >> 32, one.key.index)):
                     self._build(disk, list(group), verified)
             finally:
-                _sync_or_take_back(disk, [Name(*one.key) for one in new])
+                _sync_or_roll_back(disk, [Name(*one.key) for one in new])
             if disk.commit_wanted:
                 disk.commit()
 
@@ -62,13 +62,13 @@ class PackedBatches(PackedReads):
             self._disks.remove(name, keep=disk)  # another disk may have lost it
 
 
-def _sync_or_take_back(disk: PackDisk, names: Sequence[Name]) -> None:
+def _sync_or_roll_back(disk: PackDisk, names: Sequence[Name]) -> None:
     try:
         disk.sync([name.oid for name in names])
     except StoreError:
         for name in names:
             with disk.lock_of(lock_number(name.oid)):
-                building.take_back(disk, name)
+                building.roll_back(disk, name)
         raise
 
 

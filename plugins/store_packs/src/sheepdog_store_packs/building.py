@@ -77,7 +77,7 @@ def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | 
             disk.set_due(former.family, lock_number(name.oid))
 
 
-def take_back(disk: PackDisk, name: Name, former: Layout | None = None) -> bool:
+def roll_back(disk: PackDisk, name: Name, former: Layout | None = None) -> bool:
     """Restores the name's ``former`` layout, or none, after an error. False if the new one is durable.
 
     Recovery would otherwise count a shard that is not durable.

@@ -115,19 +115,19 @@ class SideFiles:
         self.losses = 0
         """How many files were lost since the start."""
 
-    def _ticket(self, pack: int) -> Ticket | None:
+    def _file(self, pack: int) -> Ticket | None:
         """The open file; ``None`` if there is none."""
         with self._names:
             path = side_path(self._directory, pack)
             try:
-                ticket = new_ticket(path, os.open(path, os.O_RDWR))
+                file = new_ticket(path, os.open(path, os.O_RDWR))
             except OSError as error:
                 if error.errno in BUSY:
                     raise self._disk.trouble(error, f"opening {path}") from error
                 return None
             if len(self._open) >= self._open_max:
                 del self._open[next(iter(self._open))]
-            return self._open.setdefault(pack, ticket)
+            return self._open.setdefault(pack, file)
 
     def close_idle(self) -> None:
         with self._names:
@@ -141,14 +141,14 @@ class SideFiles:
 
     def read(self, address: int, count: int, *, wait: bool) -> array[int] | None:
         """The checksums of ``count`` blocks. Without ``wait``, ``None`` if the page cache lacks them."""
-        ticket = self._open.get(address >> 32)
-        if ticket is None and (ticket := self._ticket(address >> 32)) is None:
+        file = self._open.get(address >> 32)
+        if file is None and (file := self._file(address >> 32)) is None:
             return array("I", bytes(4 * count))
         raw = memoryview(bytearray(4 * count))
         try:
             if wait:
-                file_io.read_all(ticket.fd, raw, position_of(address))
-            elif not self._nowait or read_cached(ticket.fd, raw, position_of(address)) < len(raw):
+                file_io.read_all(file.fd, raw, position_of(address))
+            elif not self._nowait or read_cached(file.fd, raw, position_of(address)) < len(raw):
                 return None
         except BlockingIOError:
             return None
@@ -173,19 +173,19 @@ class SideFiles:
         """The file that has this name now, with at least that size. :raises OSError: it cannot be made."""
         path = side_path(self._directory, pack)
         with self._names:
-            ticket = new_ticket(path, os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE))
-            status, former = os.fstat(ticket.fd), self._open.get(pack)
+            file = new_ticket(path, os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE))
+            status, former = os.fstat(file.fd), self._open.get(pack)
             replaced = former is not None and not os.path.samestat(status, os.fstat(former.fd))
             self.losses += replaced or status.st_size < self._sizes.get(pack, 0)
-            self._open[pack] = ticket
+            self._open[pack] = file
             if not status.st_size:
                 self._named = True
-                os.pwrite(ticket.fd, _HEADER.pack(_MAGIC, pack), 0)
+                os.pwrite(file.fd, _HEADER.pack(_MAGIC, pack), 0)
             if status.st_size < size:
-                file_io.reserve_range(ticket.fd, status.st_size, size - status.st_size)
-                os.ftruncate(ticket.fd, size)
+                file_io.reserve_range(file.fd, status.st_size, size - status.st_size)
+                os.ftruncate(file.fd, size)
             self._sizes[pack] = max(size, status.st_size)
-        return ticket
+        return file
 
     def write(self, runs: Mapping[int, Buffer], packs: Mapping[int, Pack]) -> None:
         """Writes checksums, by the address of their first block. It skips the packs that are not in use any more."""
@@ -198,15 +198,15 @@ class SideFiles:
                     self._write(pack, parts, max(position_of(known.length), parts[0][0] + len(parts[0][1])))
 
     def _write(self, pack: int, parts: Sequence[tuple[int, Buffer]], size: int) -> None:
-        ticket = self._open.get(pack) or self._ticket(pack)
-        if ticket and native_io.write_parts(tuple([(ticket, *part) for part in parts]), True) == len(parts):
-            self._dirty.setdefault(pack, ticket)
+        file = self._open.get(pack) or self._file(pack)
+        if file and native_io.write_parts(tuple([(file, *part) for part in parts]), True) == len(parts):
+            self._dirty.setdefault(pack, file)
             return
 
         def write() -> None:
-            self._dirty[pack] = ticket = self._prepare(pack, size)
+            self._dirty[pack] = file = self._prepare(pack, size)
             for at, data in parts:
-                file_io.write_all(ticket.fd, memoryview(data), at)
+                file_io.write_all(file.fd, memoryview(data), at)
 
         try:
             Reserve(self._directory).use(write)
@@ -219,15 +219,15 @@ class SideFiles:
             dirty, named = self._dirty.copy(), self._named
             self._named = False
             try:
-                file_io.flush_all([ticket.fd for ticket in dirty.values()])
+                file_io.flush_all([file.fd for file in dirty.values()])
                 if named:
                     file_io.sync_directory(self._directory)
             except OSError as error:
                 self._named |= named
                 trouble = self._disk.trouble if error.errno in BUSY else self._disk.lose
                 raise trouble(error, f"flushing the checksums in {self._directory}") from error
-            for pack, ticket in dirty.items():
-                if self._dirty.get(pack) is ticket:
+            for pack, file in dirty.items():
+                if self._dirty.get(pack) is file:
                     self._dirty.pop(pack, None)
 
     # ---- freeing and damage
@@ -235,9 +235,9 @@ class SideFiles:
     def punch(self, address: int, length: int) -> None:
         """Frees the pages that have only the checksums of this range, which is never used again."""
         begin, end = position_of(address) + INSIDE & ~INSIDE, position_of(address) + (length >> 10) & ~INSIDE
-        if begin < end and (ticket := self._open.get(address >> 32) or self._ticket(address >> 32)) is not None:
+        if begin < end and (file := self._open.get(address >> 32) or self._file(address >> 32)) is not None:
             with suppress(OSError):
-                file_io.punch_hole(ticket.fd, begin, end - begin)
+                file_io.punch_hole(file.fd, begin, end - begin)
 
     def remove(self, pack: int) -> None:
         path = side_path(self._directory, pack)

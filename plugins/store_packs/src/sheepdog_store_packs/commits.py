@@ -159,7 +159,7 @@ class LoggedDisk(ABC):
                 elif change.kind is Kind.STORED and self.durable and not flushed:
                     pending.unflushed.add(change.slot >> 32)
 
-    def copy_lent_data(self, oid: int) -> None:
+    def copy_borrowed_data(self, oid: int) -> None:
         """Lets the caller of a large write that has failed reuse its buffer."""
         with self._appending:
             for change in self.intents.get(oid, ()):

@@ -136,8 +136,8 @@ class PackFiles:
     def _check(self, pack: int) -> None:
         known = self.packs[pack]  # before the file's size, which grows first
         try:
-            status, ticket = os.stat(self.path(pack)), self._open.get(pack)
-            if ticket is not None and not os.path.samestat(status, os.fstat(ticket.fd)):
+            status, file = os.stat(self.path(pack)), self._open.get(pack)
+            if file is not None and not os.path.samestat(status, os.fstat(file.fd)):
                 raise self._lose(pack, "was replaced")
             if self._seen.get(pack) != (status.st_ino, status.st_mtime_ns):
                 self._check_stamp(pack, read_block(self._directory, pack, known.stamp_at))
@@ -157,10 +157,10 @@ class PackFiles:
         """Makes the partly lost packs usable as a whole again. No layout may name a lost block any more."""
         for pack in [pack for pack in self.losses if not self.is_gone(pack)]:
             with self._errors("extending a pack"):
-                ticket = self._checked(pack)
-                if os.fstat(ticket.fd).st_size < self.packs[pack].length:
-                    os.ftruncate(ticket.fd, self.packs[pack].length)
-                    self._dirty.setdefault(pack, ticket)
+                file = self._checked(pack)
+                if os.fstat(file.fd).st_size < self.packs[pack].length:
+                    os.ftruncate(file.fd, self.packs[pack].length)
+                    self._dirty.setdefault(pack, file)
             del self.losses[pack]
 
     def unexplained(self) -> list[str]:
@@ -233,10 +233,10 @@ class PackFiles:
         if pack not in self.packs or self.is_gone(pack):
             return False
         try:
-            ticket = self._write_stamp(pack, version)
+            file = self._write_stamp(pack, version)
         except StoreFull:
             return False
-        self._dirty.setdefault(pack, ticket)
+        self._dirty.setdefault(pack, file)
         return True
 
     def stamped(self, pack: int, version: int) -> None:
@@ -255,49 +255,49 @@ class PackFiles:
                 self._write_stamp(newest, 0)
 
     def _write_stamp(self, pack: int, version: int) -> Ticket:
-        at, ticket = self.packs[pack].stamp_at, self._checked(pack)
+        at, file = self.packs[pack].stamp_at, self._checked(pack)
         with self._errors(f"stamping {self.path(pack)}"):
-            if os.fstat(ticket.fd).st_size < self.packs[pack].length:
+            if os.fstat(file.fd).st_size < self.packs[pack].length:
                 self._check(pack)  # the write would hide that
                 if at:
                     raise StoreFull(f"{self.path(pack)} is too short for its stamp")
-            self._check_stamp(pack, os.pread(ticket.fd, STAMP_BYTES, at))
+            self._check_stamp(pack, os.pread(file.fd, STAMP_BYTES, at))
             stamp = Stamp(version or self.packs[pack].version, self.commits)
-            file_io.write_all(ticket.fd, memoryview(stamp.pack(pack)), at)
-        return ticket
+            file_io.write_all(file.fd, memoryview(stamp.pack(pack)), at)
+        return file
 
     # ---- open files
 
-    def ticket(self, pack: int) -> Ticket:
+    def file(self, pack: int) -> Ticket:
         """The open pack, without a check that its name still leads to it."""
-        ticket = self._open.get(pack)
-        if ticket is None:
+        file = self._open.get(pack)
+        if file is None:
             if self._closed:
                 raise StoreBusy(f"{self._disk.path} is no longer in use")
             path = self.path(pack)
             try:
-                ticket = new_ticket(path, os.open(path, os.O_RDWR))
+                file = new_ticket(path, os.open(path, os.O_RDWR))
             except OSError as error:
                 raise self._unusable(pack, error) from error
             if len(self._open) >= self._open_max:
                 with suppress(StopIteration, RuntimeError):  # another thread changes the table
                     self._open.pop(next(iter(self._open)), None)
-            ticket = self._open.setdefault(pack, ticket)
-        return ticket
+            file = self._open.setdefault(pack, file)
+        return file
 
     def _checked(self, pack: int, end: int = 0) -> Ticket:
         """The open pack, after a check that its name still leads to it, and that it has at least ``end`` bytes."""
-        ticket = self.ticket(pack)
+        file = self.file(pack)
         try:
             status = os.stat(self.path(pack))
-            same = os.path.samestat(status, os.fstat(ticket.fd))
+            same = os.path.samestat(status, os.fstat(file.fd))
         except OSError as error:
             raise self._unusable(pack, error) from error
         if not same:
             raise self._lose(pack, "was replaced")
         if status.st_size < end:
             raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
-        return ticket
+        return file
 
     def close_idle(self) -> None:
         self._open.clear()
@@ -349,12 +349,12 @@ class PackFiles:
 
     def _grow(self, pack: int, needed: int) -> None:
         with self._errors("creating a pack"):
-            ticket = self._checked(pack, self.end & OFFSET_MASK)
+            file = self._checked(pack, self.end & OFFSET_MASK)
             grown = -(-(needed - STAMP_BYTES) // GROWTH_BYTES) * GROWTH_BYTES + STAMP_BYTES
-            os.ftruncate(ticket.fd, grown)
+            os.ftruncate(file.fd, grown)
         self.side.reserve(pack, grown)
         self._grown = grown
-        self._dirty.setdefault(pack, ticket)
+        self._dirty.setdefault(pack, file)
 
     def has_room(self, length: int) -> bool:
         """Whether so many new bytes leave room for what cannot be refused: the index, epochs and block maps."""
@@ -368,9 +368,9 @@ class PackFiles:
     def reserve(self, address: int, length: int) -> None:
         """Allocates the space of the range, if the file system supports that."""
         with self._errors("reserving space"):
-            ticket = self._checked(address >> 32, (address & OFFSET_MASK) + length)
-            file_io.reserve_range(ticket.fd, address & OFFSET_MASK, length)
-        self._dirty.setdefault(address >> 32, ticket)
+            file = self._checked(address >> 32, (address & OFFSET_MASK) + length)
+            file_io.reserve_range(file.fd, address & OFFSET_MASK, length)
+        self._dirty.setdefault(address >> 32, file)
 
     def punch(self, address: int, length: int) -> None:
         """Frees the space of the range, if the file system supports that. Its content is undefined afterwards."""
@@ -380,9 +380,9 @@ class PackFiles:
         self.punching.append(pack)
         try:
             with suppress(StoreDamaged), self._errors("freeing space"):
-                ticket = self._checked(pack)
-                file_io.punch_hole(ticket.fd, address & OFFSET_MASK, length)
-                self._dirty.setdefault(pack, ticket)
+                file = self._checked(pack)
+                file_io.punch_hole(file.fd, address & OFFSET_MASK, length)
+                self._dirty.setdefault(pack, file)
         finally:
             self.punching.remove(pack)
 
@@ -397,10 +397,8 @@ class PackFiles:
         if self.is_gone(address >> 32):
             return []
         with self._errors("looking for data"):
-            ticket = self._checked(address >> 32)
-            return [
-                (begin - start, end - start) for begin, end in file_io.data_ranges(ticket.fd, start, start + length)
-            ]
+            file = self._checked(address >> 32)
+            return [(begin - start, end - start) for begin, end in file_io.data_ranges(file.fd, start, start + length)]
 
     def is_blank(self, pack: int) -> bool:
         """Whether the pack certainly has nothing but its stamp."""
@@ -426,30 +424,30 @@ class PackFiles:
 
     def write(self, address: int, data: memoryview) -> None:
         pack, offset = address >> 32, address & OFFSET_MASK
-        ticket = self._open.get(pack)
+        file = self._open.get(pack)
         try:
-            quick = ticket and not self._direct and len(data) <= file_io.FOLIO_BYTES_MAX
-            if ticket is None or not (quick and native_io.write_cached(ticket, data, offset, None)):
-                ticket = self._checked(pack, offset + len(data))
+            quick = file and not self._direct and len(data) <= file_io.FOLIO_BYTES_MAX
+            if file is None or not (quick and native_io.write_cached(file, data, offset, None)):
+                file = self._checked(pack, offset + len(data))
                 direct = self._direct and file_io.direct_possible(offset, len(data))
                 if not (direct and file_io.write_direct(self.path(pack), data, offset, durable=False)):
-                    file_io.write_all(ticket.fd, data, offset)
+                    file_io.write_all(file.fd, data, offset)
         except OSError as error:
             raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
         if len(data) >= STREAMED_BYTES_MIN:
             self._streamed.setdefault(pack, []).append((offset, len(data)))
-        self._dirty.setdefault(pack, ticket)
+        self._dirty.setdefault(pack, file)
 
     def write_many(self, parts: Sequence[tuple[int, Buffer]]) -> None:
         """Writes each (address, data) in order. It leaves out what lies in a lost part of a pack."""
         if self.losses:
             parts = [(address, data) for address, data in parts if not self._is_cut_off(address, len(data))]
         opened, done = self._open.get, 0
-        native_parts = [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, data) for at, data in parts]
+        native_parts = [(opened(at >> 32) or self.file(at >> 32), at & OFFSET_MASK, data) for at, data in parts]
         if parts and not self._direct and all(one and len(data) < STREAMED_BYTES_MIN for one, _, data in native_parts):
             done = native_io.write_parts(tuple(native_parts), False)
-            for (address, _), (ticket, _, _) in zip(parts[:done], native_parts, strict=False):
-                self._dirty.setdefault(address >> 32, ticket)
+            for (address, _), (file, _, _) in zip(parts[:done], native_parts, strict=False):
+                self._dirty.setdefault(address >> 32, file)
         for address, data in parts[done:]:
             self.write(address, memoryview(data))
 
@@ -460,11 +458,11 @@ class PackFiles:
     def read(self, address: int, buffer: memoryview) -> None:
         pack, offset = address >> 32, address & OFFSET_MASK
         try:
-            ticket = self._checked(pack, offset + len(buffer))
+            file = self._checked(pack, offset + len(buffer))
             direct = self._direct and file_io.direct_possible(offset, len(buffer))
             count = file_io.read_direct(self.path(pack), buffer, offset) if direct else None
             if count is None:
-                count = file_io.read_all(ticket.fd, buffer, offset)
+                count = file_io.read_all(file.fd, buffer, offset)
         except OSError as error:
             self._read_errors += error.errno not in BUSY
             if error.errno in BUSY or self._read_errors > READ_ERRORS_MAX:
@@ -478,8 +476,8 @@ class PackFiles:
         if not self._nowait:
             return False
         pack, offset = address >> 32, address & OFFSET_MASK
-        ticket = self._open.get(pack) or self.ticket(pack)
-        if ticket and (cached := native_io.read_cached(ticket, buffer, offset)) is not False:
+        file = self._open.get(pack) or self.file(pack)
+        if file and (cached := native_io.read_cached(file, buffer, offset)) is not False:
             return bool(cached)
         try:
             return read_cached(self._checked(pack).fd, buffer, offset) == len(buffer)
@@ -495,7 +493,7 @@ class PackFiles:
         """
         opened = self._open.get
         native_parts = tuple(
-            [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts]
+            [(opened(at >> 32) or self.file(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts]
         )
         if self._nowait and all(part[0] for part in native_parts):
             if native_io.read_parts(native_parts, buffer, wait):
@@ -526,9 +524,9 @@ class PackFiles:
         """Makes all writes to these packs so far durable, and also their names."""
         packs = sorted(packs)
         # The disk then writes all packs in parallel, and the file system commits their new blocks together.
-        for ticket in map(self._dirty.get, packs[1:]):
-            if ticket is not None:
-                file_io.start_writeback(ticket.fd)
+        for file in map(self._dirty.get, packs[1:]):
+            if file is not None:
+                file_io.start_writeback(file.fd)
         for pack in packs:
             # A caller that finds the pack clean must not return before the flush that cleaned it has.
             with self._flush_locks[pack % len(self._flush_locks)]:
@@ -548,18 +546,18 @@ class PackFiles:
             checked = self._checked(pack)
             if pack in self._dirty:
                 self._unstamped.add(pack)
-            ticket, streamed = self._dirty.pop(pack, checked), self._streamed.pop(pack, ())
+            file, streamed = self._dirty.pop(pack, checked), self._streamed.pop(pack, ())
             try:
-                os.fdatasync(ticket.fd)
+                os.fdatasync(file.fd)
             except OSError as error:
                 if error.errno in BUSY:
-                    self._dirty.setdefault(pack, ticket)
+                    self._dirty.setdefault(pack, file)
                     raise
                 with suppress(OSError):  # the page cache must not serve what the disk has lost
-                    os.posix_fadvise(ticket.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                    os.posix_fadvise(file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
                 raise self._disk.lose(error, f"flushing {self.path(pack)}") from error
         # The guest caches that data itself. Here it would evict the side files, and reused pages are cheaper.
         with suppress(OSError):
             for offset, length in streamed:
-                os.posix_fadvise(ticket.fd, offset, length, os.POSIX_FADV_DONTNEED)
+                os.posix_fadvise(file.fd, offset, length, os.POSIX_FADV_DONTNEED)
         self._flushed.add(pack)

@@ -157,8 +157,8 @@ class WriteLog:
     def needs_renewal(self) -> bool:
         """Whether something else has removed, replaced or truncated a file, or there is space for a larger log now."""
         try:
-            for ticket, path in ((self._end_file, f"{self._directory}/{END_FILE}"), (self._file, self.path)):
-                if not os.path.samestat(status := os.stat(path), os.fstat(ticket.fd)):
+            for file, path in ((self._end_file, f"{self._directory}/{END_FILE}"), (self._file, self.path)):
+                if not os.path.samestat(status := os.stat(path), os.fstat(file.fd)):
                     return True
         except FileNotFoundError:
             return True

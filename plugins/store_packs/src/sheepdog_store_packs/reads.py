@@ -134,7 +134,7 @@ class PackedReads(ChecksummedStore, DirectFiles):
         if any(change.held for change in disk.blocks.unapplied.get(slot, ())):
             return None
         try:
-            return disk.files.ticket(slot >> 32), (slot & OFFSET_MASK) + offset
+            return disk.files.file(slot >> 32), (slot & OFFSET_MASK) + offset
         except StoreError:
             return None
 

@@ -193,22 +193,24 @@ class Reclaimer:
             long = is_long(members)
             moved = merge(disk, members, placement_oid) if placement_oid and long else 0
             if not moved:
-                settled = not (changed or writing) and pending.keys().isdisjoint(committed)
-                work = self._free(family, committed, [*changed.items(), *writing], settled)
+                all_committed = not (changed or writing) and pending.keys().isdisjoint(committed)
+                work = self._free(family, committed, [*changed.items(), *writing], all_committed)
                 slots = disk.index.slots([family]) if disk.punched else {}
                 punched = {at: slot for at, slot in slots.items() if at in disk.punched}
                 if placement_oid:
                     work += BLOCK_WORK * rewrite_punched(disk, punched)
-                if settled and (placement_oid or not (long or punched)):
+                if all_committed and (placement_oid or not (long or punched)):
                     disk.set_due(family, None)
                 return work
         disk.commit()
         return moved * BLOCK_WORK + self._pass(family, lock)
 
-    def _free(self, family: int, committed: dict[Name, Layout], newer: list[tuple[Name, Layout]], settled: bool) -> int:
+    def _free(
+        self, family: int, committed: dict[Name, Layout], newer: list[tuple[Name, Layout]], all_committed: bool
+    ) -> int:
         """Frees the family's unused blocks, and returns the number of layers that it has examined.
 
-        ``settled`` says that no member has an uncommitted change.
+        ``all_committed`` says that no member has an uncommitted change.
         """
         disk = self._disk
         pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
@@ -226,7 +228,7 @@ class Reclaimer:
         for at, slot in slots.items():
             if slot is not None and at not in listed:
                 self._trim(at, slot, uses.get(at))
-        if settled:
+        if all_committed:
             for name, layout in committed.items():
                 self._update(name, layout, masks[name], uses)
         return sum(map(len, masks.values()))

@@ -77,7 +77,7 @@ def prepare(directory: str, *, expected: bool, verify: bool, fault: str = "") ->
 def attempts(path: str) -> Iterator[AbstractContextManager[Inspection | None]]:
     """The ways to read the database, the most complete one first. The second one changes the write-ahead log."""
     yield _inspected(path)
-    if mend_log(path + LOG):
+    if repair_log(path + LOG):
         yield _inspected(path)
     yield _inspected(path, with_log=False)
 
@@ -143,7 +143,7 @@ def why_unusable(directory: str, found: Inspection | None) -> str:
     return "it is older than the packs" if state.commits < needed else ""
 
 
-def mend_log(path: str) -> bool:
+def repair_log(path: str) -> bool:
     """Gives the frames of a write-ahead log the checksums that SQLite expects. Returns whether any was wrong.
 
     SQLite silently ignores everything from the first wrong frame on, although a later frame has usually replaced its

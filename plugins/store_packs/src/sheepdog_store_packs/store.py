@@ -208,7 +208,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
                 if old is not None:
                     disk.sync((name.oid,))
             except StoreError:
-                if building.take_back(disk, name, former):
+                if building.roll_back(disk, name, former):
                     raise
         if old is not None:
             self._disks.supersede(name, old)
@@ -222,7 +222,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         except StoreError:
             if former is None and old is None:
                 with disk.lock_of(number):
-                    building.take_back(disk, name)
+                    building.roll_back(disk, name)
             raise
 
     # ---- changes
@@ -236,7 +236,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         try:
             _changed(disk, key.oid, durable)
         except BaseException:
-            disk.copy_lent_data(key.oid)
+            disk.copy_borrowed_data(key.oid)
             raise
 
     def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:

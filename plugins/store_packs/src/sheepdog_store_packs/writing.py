@@ -46,7 +46,7 @@ def write(
 ) -> bool:
     """Replaces bytes. Without ``wait``, it changes nothing and returns False if it would have to read from the disk.
 
-    :param syncs: the caller syncs the object before it reuses the buffer, or else calls ``copy_lent_data``.
+    :param syncs: the caller syncs the object before it reuses the buffer, or else calls ``copy_borrowed_data``.
     :raises StoreFull: the shard has not changed.
     :raises ShardCorrupt: neither has it; the write is to a part of a replica's bad block.
     """

@@ -40,36 +40,34 @@ def identify(number):
     return b"\1"
 
 
-def _named(ticket, size=0):
+def _named(file, size=0):
     """The ticket's file, if its name still leads to it."""
     try:
-        inode = files.find(ticket.fd)
-        return inode if inode is files.find(os.fsdecode(bytes(ticket[1:]))) and inode.size >= size else None
+        inode = files.find(file.fd)
+        return inode if inode is files.find(os.fsdecode(bytes(file[1:]))) and inode.size >= size else None
     except OSError:
         return None
 
 
-def read_cached(ticket, buffer, offset, look=None):
-    if _named(ticket) is None:
+def read_cached(file, buffer, offset, path_cache=None):
+    if _named(file) is None:
         return False
-    return files.preadv(ticket.fd, (buffer,), offset) == len(buffer) if files.is_cached() else None
+    return files.preadv(file.fd, (buffer,), offset) == len(buffer) if files.is_cached() else None
 
 
-def write_cached(ticket, data, offset, look=None):
-    return _named(ticket, offset + len(data)) is not None and write_pieces(ticket.fd, data, offset, 0) == len(data)
+def write_cached(file, data, offset, path_cache=None):
+    return _named(file, offset + len(data)) is not None and write_pieces(file.fd, data, offset, 0) == len(data)
 
 
 def read_parts(parts, buffer, waits):
     return (waits or files.is_cached()) and all(
-        _named(ticket) is not None and files.preadv(ticket.fd, (memoryview(buffer)[begin:end],), offset) == end - begin
-        for ticket, offset, begin, end in parts
+        _named(file) is not None and files.preadv(file.fd, (memoryview(buffer)[begin:end],), offset) == end - begin
+        for file, offset, begin, end in parts
     )
 
 
 def write_parts(parts, fetch):
-    return next(
-        (done for done, (ticket, at, data) in enumerate(parts) if not write_cached(ticket, data, at)), len(parts)
-    )
+    return next((done for done, (file, at, data) in enumerate(parts) if not write_cached(file, data, at)), len(parts))
 
 
 def write_pieces(number, data, offset, piece):

@@ -23,7 +23,7 @@ from sheepdog_cli.dog.output import QUESTION, confirm, confirm_banner
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, complain, describe, ending, fail
 from sheepdog_cli.dog.suggestions import store_names
 from sheepdog_cli.dog.values import parse_shift
-from sheepdog_cli.dog.vdi.common import choose_redundancy, strips_of
+from sheepdog_cli.dog.vdi.common import choose_redundancy, shard_count
 from sheepdog_cli.dog.vdi.options import SHIFTS, RedundancyPlugin
 
 STORE_LIST_BYTES = 512
@@ -76,7 +76,7 @@ def format_command(
         admin.FLAG_AVOID_DISKFULL: avoid_diskfull,
         admin.FLAG_THIN: thin,
     }
-    strips = 0 if plugin is None else strips_of(redundancy)
+    shards = 0 if plugin is None else shard_count(redundancy)
     format_cluster(
         session,
         store=store,
@@ -87,8 +87,8 @@ def format_command(
         fixed=fixed,
         force=force,
     )
-    if strips:
-        choose_redundancy(session, strips, plugin, "The cluster is formatted, but cannot use this erasure code")
+    if shards:
+        choose_redundancy(session, shards, plugin, "The cluster is formatted, but cannot use this erasure code")
 
 
 def format_cluster(

@@ -14,7 +14,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse, reporting
 
 SPREAD_S = 60.0  # for every member to apply the setting
-LOOK_S = 0.05
+POLL_S = 0.05
 
 app = Typer(
     name="local-access", help="Show or set how local clients connect to their sheep.", context_settings=classic("aphT")
@@ -58,7 +58,7 @@ def _switch(session: Session, mode: str, group: str) -> None:
         while late := [node.id.text for node, status in found.items() if status["mode"] != mode]:
             if time.monotonic() > deadline:
                 fail(f"{', '.join(late)} did not switch over; see 'dog cluster health'", EXIT_SYSTEM)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             found = statuses(session)
     for node, status in found.items():
         nbd = f", NBD at {status['socket']}" if status["mode"] == SOCKET and status["socket"] else ""

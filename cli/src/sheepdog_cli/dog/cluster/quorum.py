@@ -26,7 +26,7 @@ from sheepdog_cli.dog.session import Session, as_text, fail
 from sheepdog_cli.sheep.setup.voters import balance
 
 JOIN_S = 90.0
-LOOK_S = 0.5
+POLL_S = 0.5
 
 Answer: TypeAlias = dict[str, Any]  # Any: what the command ``quorum`` returns
 
@@ -41,7 +41,7 @@ def restore_quorum(
 ) -> None:
     """Continue with the surviving hosts after most Raft voters are lost for good."""
     with failing("restore the quorum"):
-        survivors = _settled_survivors(session)
+        survivors = _decided_survivors(session)
         if any(answer["serving"] for answer in survivors.values()):
             sys.stdout.write("The cluster has a quorum and is running. Nothing was changed.\n")
             return
@@ -85,7 +85,7 @@ def _is_member(session: Session, node: str) -> bool:
     return bool((ask_quorum(session, node) or {}).get("admitted"))
 
 
-def _settled_survivors(session: Session) -> dict[str, Answer]:
+def _decided_survivors(session: Session) -> dict[str, Answer]:
     """Waits until every survivor knows whether it still has a quorum, which takes some seconds after the loss."""
     end = time.monotonic() + JOIN_S
     while True:
@@ -94,7 +94,7 @@ def _settled_survivors(session: Session) -> dict[str, Answer]:
             return survivors
         if time.monotonic() > end:
             raise ConfigError("the survivors cannot tell yet whether they have a quorum; run the same command again")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _survivors(session: Session) -> dict[str, Answer]:
@@ -152,4 +152,4 @@ def _await_members(session: Session, survivors: Iterable[str]) -> list[Answer]:
             return list(answers.values())
         if time.monotonic() > end:
             raise ConfigError(f"{', '.join(absent)} has not joined; see its log, and run the same command again")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)

@@ -25,7 +25,7 @@ from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, decode_map, describe, fail, reporting
 
 ANSWER_BYTES_MAX = 1 << 20
-LOOK_S = 0.2
+POLL_S = 0.2
 WORKING_BYTES = 16 << 20  # of one node
 AGAIN = "run 'dog cluster thin convert' again to continue"
 
@@ -104,7 +104,7 @@ def _convert(session: Session, *, force: bool) -> None:
             progress.set(progress.total)
             return
         progress.set(min(progress.total - left, max(progress.total - 1, 0)))
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _ask(session: Session, order: ThinOrder, node: Node | None = None) -> dict[str, Any]:  # Any: CBOR values

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from typing import NamedTuple
 
-LOOK_BYTES = 72  # covers all signatures
+SIGNATURE_BYTES = 72  # covers all signatures
 
 
 class Container(NamedTuple):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 import re
 
-LOOK_BYTES = 1 << 20
+HEAD_BYTES = 1 << 20
 QCOW2_DATA_FILE = 1 << 2  # among the incompatible features of version 3
 _EXTENT = re.compile(rb'^\s*(?:RW|RDONLY|NOACCESS) [^"\n]*"([^"\n]*)"', re.MULTILINE)
 
 
 def opened_with(descriptor: int, kind: str) -> list[str]:
     """The other files that QEMU would open for an image of this format, as words for a message. Empty if none."""
-    head = os.pread(descriptor, LOOK_BYTES, 0)
+    head = os.pread(descriptor, HEAD_BYTES, 0)
     if kind == "qcow2" and int.from_bytes(head[4:8], "big") >= 3:
         return ["its data file"] if int.from_bytes(head[72:80], "big") & QCOW2_DATA_FILE else []
     if kind != "vmdk" or head.startswith(b"COWD"):

@@ -15,7 +15,7 @@ from typing import BinaryIO, NamedTuple
 
 from sheepdog.errors import SheepdogError
 from sheepdog_cli.dog.images import qemu
-from sheepdog_cli.dog.images.containers import LOOK_BYTES, recognize
+from sheepdog_cli.dog.images.containers import SIGNATURE_BYTES, recognize
 from sheepdog_cli.dog.images.contents import Content, FileContent, ServedContent, StreamContent
 from sheepdog_cli.dog.images.links import opened_with
 from sheepdog_cli.dog.images.packing import MODULES, unpacked
@@ -127,10 +127,10 @@ def _of_stream(stream: Stream, length: int | None, how: How, meter: Meter, stack
     """:param length: of the stream, if that is known."""
     source = stream
     size = length
-    while (kind := _kind(stream.look(HEAD_BYTES), how)) in MODULES:
+    while (kind := _kind(stream.peek(HEAD_BYTES), how)) in MODULES:
         stream = unpacked(kind, stream)
         size = None
-    if not stream.look(1):
+    if not stream.peek(1):
         raise CannotRead("it is empty")
     if not kind:
         return StreamContent(stream, size, source, length or 0)
@@ -159,14 +159,14 @@ def _kind(head: bytes, how: How) -> str:
 
     :raises CannotRead: it is an archive or a web page.
     """
-    found = recognize(head[:LOOK_BYTES])
+    found = recognize(head[:SIGNATURE_BYTES])
     if how.kind and (how.kind == "raw" or found is None or found.name not in MODULES):
         return how.kind.removeprefix("raw")
     if found is not None and found.name == "zip":
         raise CannotRead(f"it is a zip archive: {UNPACK}")
     if head[TAR_AT : TAR_AT + len(TAR)] == TAR:
         raise CannotRead(f"it is a tar archive, as .ova files are: {UNPACK}")
-    if head[:LOOK_BYTES].lstrip().lower().startswith(PAGES):
+    if head[:SIGNATURE_BYTES].lstrip().lower().startswith(PAGES):
         raise CannotRead("it is a web page, not a disk image")
     if found is None:
         return ""

@@ -29,7 +29,7 @@ class Stream:
         self._readinto: Callable[[memoryview], int | None] = source.readinto  # type: ignore[union-attr]  # buffered
         self._head = b""
 
-    def look(self, count: int) -> bytes:
+    def peek(self, count: int) -> bytes:
         """Peeks at the next bytes without consuming them. Returns fewer at the end of the stream."""
         if len(self._head) < count:
             position = self.position

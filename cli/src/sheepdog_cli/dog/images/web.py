@@ -117,7 +117,7 @@ class Download:
             reason = "it ends too early"
             try:
                 if self._response is None:
-                    self._go_on()
+                    self._resume()
                 count: int = self._response.readinto(view)
                 if count or self.length is None:
                     self._at += count
@@ -134,7 +134,7 @@ class Download:
             time.sleep(pause_s)
             pause_s = RETRY_S
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Reconnects, and requests the rest of the file.
 
         :raises CannotRead: the server cannot resume, or the file has changed.

@@ -27,7 +27,7 @@ from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
 
-LOOK_S = 0.5
+POLL_S = 0.5
 EXPLAIN_S = 10.0  # between two health checks for problems that may delay a drain
 
 Host = Annotated[str, Argument(metavar="<host>")]
@@ -128,7 +128,7 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
     obstacles = Obstacles(cluster, progress, "the drain")
     ids = {f"{'drain' if disk is None else 'disk-drain'}-{node.name}" for node in nodes}
     while any(node.draining_disk if disk else node.draining and not node.drained for node in nodes):
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         job = next((job for job in cluster.list_jobs() if job.id in ids and job.done < job.total), None)
         if job is not None and not quiet:
             progress.total = job.total

@@ -156,9 +156,9 @@ def object_location(
         with open(path, "rb") as source:
             raw = source.read()
         record = EpochRecord.unpack(raw, mode_of_records(split_classes(raw)[0][:-TIME_BYTES]))
-        holders = Placing().nodes_of(Ring(record.nodes), oid, 1)
+        nodes = Placing().nodes_of(Ring(record.nodes), oid, 1)
     except (OSError, SheepdogError):
-        holders = ()
-    if not holders:
+        nodes = ()
+    if not nodes:
         fail(f"failed to construct vnode info from epoch file {path}", EXIT_SYSTEM)
-    complain(node_text(holders[0].id))
+    complain(node_text(nodes[0].id))

@@ -143,7 +143,7 @@ def create_like(session: Session, shown: str, like: InodeHeader, *, base_vid: in
         fail(f"Failed to create VDI {shown}: {classic_words(error)}")
 
 
-def strips_of(redundancy: CopyPolicy | None) -> int:
+def shard_count(redundancy: CopyPolicy | None) -> int:
     """The policy byte for ``--redundancy``. Replicas need no plugin, so they are a usage error."""
     if redundancy is None or not redundancy.policy:
         misuse("--redundancy selects an erasure code plugin: also specify the shard counts, as in -c 4:2")

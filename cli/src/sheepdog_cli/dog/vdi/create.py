@@ -31,7 +31,7 @@ from sheepdog_cli.dog.passphrases import PassphraseFile, passphrase, warn_of_los
 from sheepdog_cli.dog.room import NoSpaceCheck, check_room
 from sheepdog_cli.dog.session import Session, classic_words, describe, ending, fail, misuse, name_bytes
 from sheepdog_cli.dog.vdi import old_sheep
-from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, strips_of, volume_size
+from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, shard_count, volume_size
 from sheepdog_cli.dog.vdi.options import (
     Copies,
     DiskClass,
@@ -160,7 +160,7 @@ def make(
         warn_of_loss(session, shown)
         secret = passphrase(new.passphrase_file, shown, f"Passphrase of VDI {shown}", new=True)
     if new.plugin is not None:
-        choose_redundancy(session, strips_of(redundancy), new.plugin, failure)
+        choose_redundancy(session, shard_count(redundancy), new.plugin, failure)
     chosen_shift = shift if hyper else given_shift  # the cluster knows its own default
     try:
         try:

@@ -20,7 +20,7 @@ from sheepdog.model.inode import ENCRYPTED, PLAIN
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.images.containers import LOOK_BYTES, advice, recognize
+from sheepdog_cli.dog.images.containers import SIGNATURE_BYTES, advice, recognize
 from sheepdog_cli.dog.images.streams import Stream, rest_of
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import PassphraseFile, header_of, not_encrypted, open_disk, unlocked
@@ -157,9 +157,11 @@ def write(
     source = _Source(sys.stdin.buffer)
     waiting = rest_of(sys.stdin.buffer)
     if offset == 0 and as_stored:
-        _refuse_unmarked(source.look(MARK_BYTES))
+        _refuse_unmarked(source.peek(MARK_BYTES))
     elif offset == 0 and not raw:
-        _refuse_container(session, shown, source.look(LOOK_BYTES if length is None else min(length, LOOK_BYTES)))
+        _refuse_container(
+            session, shown, source.peek(SIGNATURE_BYTES if length is None else min(length, SIGNATURE_BYTES))
+        )
     if length is None and waiting != sys.maxsize:
         length = waiting
     if length is not None and length > room:
@@ -180,7 +182,7 @@ def _record_encryption(
     head_bytes = HEAD_BYTES if length is None else min(length, HEAD_BYTES)  # a pipe may stay open after that length
     if as_stored and offset == 0:
         record = ENCRYPTED
-    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(head_bytes):
+    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.peek(head_bytes):
         record = PLAIN
     else:
         return

@@ -54,15 +54,15 @@ def shared(spec: str, voters: str = "") -> str:
 
 
 def joining(spec: str, address: str, secret_file: str, *, may_vote: bool = True) -> str:
-    """Of a host that comes to a cluster with the ``shared`` spec.
+    """The driver spec of a host that joins a cluster with the ``shared`` spec.
 
     :param may_vote: False leaves the host without a Raft address, so that it cannot be made a voter.
-    :raises ConfigError: nobody but this host is named in it.
+    :raises ConfigError: ``shared`` names no other host.
     """
     if not uses_raft(spec):
         return spec
     words = [part.text for part in split_options(spec.partition(":")[2])]
-    # with itself in the list a sheep that finds nobody would begin a cluster
+    # a sheep that is in its own list would found a cluster if it reached no other
     others = [word for word in words if word.rpartition(":")[0].strip("[]") != address]
     if not others or "=" in others[0]:
         raise ConfigError(f"the token was issued by this host, {address}; run 'sheep join' on the other hosts")

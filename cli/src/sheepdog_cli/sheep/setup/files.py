@@ -1,4 +1,4 @@
-"""The two files of a host: its configuration, which everybody may read, and the secret of its cluster."""
+"""The two files of a host: its configuration, which all users may read, and the secret of its cluster."""
 
 from __future__ import annotations
 
@@ -105,9 +105,9 @@ def setting_line(key: str, value: object) -> str:
 
 
 def read(path: str) -> tuple[Settings, str] | None:
-    """What is in the file, and the command that has not finished yet, if so; None if there is no file.
+    """The file's settings, and the command that is unfinished, if any. Returns ``None`` if there is no file.
 
-    :raises ConfigError: it cannot be read, or another program wrote it, or somebody who says other things in it.
+    :raises ConfigError: it cannot be read, another program wrote it, or the operator has added other settings.
     """
     if not os.path.exists(path):
         return None

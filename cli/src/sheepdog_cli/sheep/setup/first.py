@@ -39,9 +39,9 @@ MEMBERS_MAX = 8  # in a token; one that answers is enough
 
 
 def init(given: Given, rest: Sequence[str]) -> None:
-    """This host is the first of a cluster, which is formatted; the operator knows how to go on.
+    """Makes this host the first of a formatted cluster, and tells the operator the next steps.
 
-    :raises ConfigError: it is not; what was done stays, and the same command goes on.
+    :raises ConfigError: a step has failed. The earlier steps stay done, and the same command resumes.
     """
     if rest:
         raise ConfigError(f"unexpected argument '{rest[0]}'; use --directory to specify a directory")

@@ -1,4 +1,4 @@
-"""What the first host and the others have in common: files, a running sheep, and going on after an interruption."""
+"""The steps that all hosts share: writing the files, starting the sheep, and resuming after an interruption."""
 
 from __future__ import annotations
 

@@ -33,9 +33,9 @@ VOTERS_S = 5.0
 
 
 def join(given: Given, rest: Sequence[str]) -> None:
-    """This host is a member of the cluster that the token is of, and the operator knows how to go on.
+    """Makes this host a member of the token's cluster, and tells the operator the next steps.
 
-    :raises ConfigError: it is not; what was done stays, and the same command goes on.
+    :raises ConfigError: a step has failed. The earlier steps stay done, and the same command resumes.
     """
     if not rest:
         raise ConfigError("a token is required: 'sheep join TOKEN'; 'sheep init --show-token' on a member prints it")

@@ -1,4 +1,4 @@
-"""Asks the operator for what the command line left open, or takes the default where nobody sits."""
+"""Asks the operator for what the command line left open, or takes the default if there is no terminal."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ T = TypeVar("T")
 
 
 class Questions:
-    """:param asks: there is somebody to ask."""
+    """:param asks: an operator is there to answer."""
 
     def __init__(self, asks: bool) -> None:
         self.asks = asks
 
     @classmethod
     def on_terminal(cls) -> Questions:
-        """Whoever can read the question and type an answer is asked."""
+        """Asks only if an operator can read the question and type an answer."""
         return cls(sys.stdin.isatty() and sys.stdout.isatty())
 
     def answer(self, question: str, default: str | None, take: Callable[[str], T], option: str) -> T:
-        """What ``take`` makes of the answer; asked again as long as it refuses.
+        """Returns ``take(answer)``, and repeats the question while ``take`` refuses the answer.
 
-        :param default: None: there is none.
-        :param option: says it on the command line.
-        :raises ConfigError: nobody can be asked, and the default is refused or missing.
+        :param default: ``None`` if there is no default.
+        :param option: the option that gives the answer on the command line.
+        :raises ConfigError: no operator can be asked, and the default is refused or missing.
         """
         if not self.asks:
             if default is None:

@@ -45,7 +45,7 @@ from sheepdog_cli.sheep.setup.service import start_in_background
 
 VERB = "readdress"
 JOIN_S = 25.0  # two attempts of a sheep to join, after which one that has kept its address needs the command too
-LOOK_S = 1.0
+POLL_S = 1.0
 UNFINISHED = {"recovery", "missing", "absent", "census", "degraded", "unreadable", "unavailable", "replicas"}
 """The findings of health during which the old addresses may still matter."""
 
@@ -192,7 +192,7 @@ def _await_cluster(settings: Settings, session: Session, wanted: Moves, since: i
         if waited_s > 2 * START_S:
             why = diagnosis.why_no_member(settings, [node for node in nodes if host_of(node) not in wanted], since)
             raise ConfigError(f"the sheep at {session.address} does not serve. {why} Run the command again to resume")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _retire_addresses(host: Host, settings: Settings, session: Session, wanted: Moves) -> None:
@@ -226,4 +226,4 @@ def _await_recovery(session: Session) -> None:
             progress.total = sum(job.total for job in jobs)
             progress.set(sum(job.done for job in jobs))
             obstacles.tell()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)

@@ -15,7 +15,7 @@ from sheepdog_cli.reach import opener, with_timeout
 
 ANSWER_BYTES_MAX = 1 << 20
 ANSWER_S = 6.0  # a sheep waits for 5 s for its own broadcast
-LOOK_S = 0.2
+POLL_S = 0.2
 
 T = TypeVar("T")
 
@@ -53,9 +53,9 @@ def addresses(session: Session) -> list[str]:
     return [format_address(node.id.host, node.id.port) for node in session.nodes]
 
 
-def wait_for(look: Callable[[], T | None], seconds: float) -> T | None:
-    """The first that ``look`` finds; None if that takes longer."""
+def wait_for(poll: Callable[[], T | None], seconds: float) -> T | None:
+    """The first that ``poll`` finds; None if that takes longer."""
     end_s = time.monotonic() + seconds
-    while (found := look()) is None and time.monotonic() < end_s:
-        time.sleep(LOOK_S)
+    while (found := poll()) is None and time.monotonic() < end_s:
+        time.sleep(POLL_S)
     return found

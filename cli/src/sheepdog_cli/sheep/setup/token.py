@@ -25,12 +25,12 @@ KEYS = frozenset({"cluster", "members", "secret", "authority", "local-access"})
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """Whoever has it can read and change every volume.
+    """What a host needs to join a cluster. The token gives access to read and change every volume.
 
     :param cluster: as ``sheep --cluster`` takes it, without what concerns a single host.
     :param members: addresses of sheep that can be asked.
-    :param secret: that all sheep of the cluster share, if its driver wants one.
-    :param authority: the key of the one that makes their certificates, if they have some.
+    :param secret: the secret that all nodes share, if the cluster driver needs one.
+    :param authority: the key of the certificate authority, if the nodes use TLS.
     :param sockets_only: local access is by socket. Older releases refuse such a token.
     """
 

@@ -41,11 +41,11 @@ def balance(session: Session) -> Electorate:
 def _agreed(session: Session) -> Electorate:
     """Waits until every member answers and all name the same voters.
 
-    A partial answer is never used: a busy member would count as lost, and a sheep that is still joining knows nobody.
+    A partial answer is never used: a busy member would count as lost, and a joining sheep knows no voters.
     """
     obstacle = ""
 
-    def look() -> Electorate | None:
+    def poll() -> Electorate | None:
         nonlocal obstacle
         answers = {member: sheep.driver(member) for member in sheep.members(session) or ()}
         statuses = [answer["status"] for answer in answers.values() if answer is not None]
@@ -62,7 +62,7 @@ def _agreed(session: Session) -> Electorate:
             return Electorate(tuple(lists[0]), tuple(sorted(zones)), zones)
         return None
 
-    found = sheep.wait_for(look, AGREEMENT_S)
+    found = sheep.wait_for(poll, AGREEMENT_S)
     if found is None:
         raise ConfigError(f"the voters cannot be checked: after {AGREEMENT_S:.0f} s, {obstacle}. {_AGAIN}")
     return found

@@ -149,8 +149,8 @@ def _bury(call: Call, headers: list[InodeHeader]) -> None:
 def _bury_one(call: Call, vid: int, like: InodeHeader) -> None:
     copies, policy, shift = like.nr_copies, like.copy_policy, like.block_size_shift
     _announce(call, vid, copies, policy, shift)
-    nobody = InodeHeader(nr_copies=copies, copy_policy=policy, block_size_shift=shift, vdi_id=vid)
-    volume.write_object(call, inode_oid(vid), nobody.pack(), copies=copies, policy=policy, create=True)
+    unnamed = InodeHeader(nr_copies=copies, copy_policy=policy, block_size_shift=shift, vdi_id=vid)
+    volume.write_object(call, inode_oid(vid), unnamed.pack(), copies=copies, policy=policy, create=True)
     admin.expect(call(Op.NOTIFY_VDI_DEL, body=vid.to_bytes(4, "little")))
 
 

@@ -39,7 +39,7 @@ from sheepdog.model.limits import (
     COPIES_MAX,
 )
 from sheepdog.model.node import VNODES_MAX, Node, NodeId, VnodeMode, pack_nodes
-from sheepdog.model.policy import CopyPolicy, data_strips, parity_strips
+from sheepdog.model.policy import CopyPolicy, data_shards, parity_shards
 from sheepdog.model.timestamps import pack_time
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import Request, Response
@@ -126,7 +126,7 @@ class Admin:
         pack_store_name(store)
         copies, policy = wanted.copies or COPIES_DEFAULT, wanted.copy_policy
         if policy:
-            copies = data_strips(policy) + parity_strips(policy)
+            copies = data_shards(policy) + parity_shards(policy)
         CopyPolicy(copies, policy)
         shift = wanted.block_size_shift or BLOCK_SIZE_SHIFT_DEFAULT
         if not BLOCK_SIZE_SHIFT_MIN <= shift <= BLOCK_SIZE_SHIFT_MAX:

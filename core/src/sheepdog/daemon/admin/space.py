@@ -33,7 +33,7 @@ from sheepdog.errors import SheepdogError, StoreError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
 from sheepdog.model.node import Node
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.timestamps import unix_time
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire.codec import BODY_BYTES_MAX
@@ -211,7 +211,7 @@ class Space:
         for vid, header in headers.items():
             copies, policy, _ = self._state.vdis.scheme_of(vid) or (header.nr_copies, header.copy_policy, 0)
             if silent < min(copies, ring.zones):
-                shards[vid] = data_strips(policy)
+                shards[vid] = data_shards(policy)
         return await self._backend.executor.run(partial(_count, roots, headers, steps, listed, shards))
 
     async def _read_maps(self, roots: Mapping[int, int]) -> tuple[dict[int, InodeHeader], dict[int, Step]]:

@@ -57,7 +57,7 @@ from sheepdog.model.limits import (
     flat_bytes_max,
 )
 from sheepdog.model.overlays import volume_of
-from sheepdog.model.policy import CopyPolicy, data_strips, parity_strips
+from sheepdog.model.policy import CopyPolicy, data_shards, parity_shards
 from sheepdog.model.timestamps import pack_time
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.model.vdi_state import VdiState
@@ -120,7 +120,7 @@ class ChildMaker:
         if not copies and not policy:
             copies, policy = state.copies or COPIES_DEFAULT, state.copy_policy
         if policy:
-            copies = data_strips(policy) + parity_strips(policy)
+            copies = data_shards(policy) + parity_shards(policy)
         CopyPolicy(copies, policy)
         shift = wanted.block_size_shift or state.block_size_shift or BLOCK_SIZE_SHIFT_DEFAULT
         if base is not None:

@@ -26,7 +26,7 @@ from sheepdog.model.census import ObjectCounts
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import inode_oid, is_attribute, is_ledger
 from sheepdog.model.node import NodeId
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.ring import Ring
 
 LATE_S = 60.0  # how long after the creation of an object its map entry may still be written
@@ -262,7 +262,7 @@ class Counting:
         vids = set()
         for group in sorted(theirs.keys() & verdicts.keys()):
             copies, policy = scheme_of(self._state, vid_of_group(group))
-            if verdicts[group].degraded or verdicts[group].misplaced or copies - zones < data_strips(policy):
+            if verdicts[group].degraded or verdicts[group].misplaced or copies - zones < data_shards(policy):
                 verdicts[group] = stored.verdict(group)
                 vids.add(vid_of_group(group))
                 await checkpoint()

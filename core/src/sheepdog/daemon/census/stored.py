@@ -25,7 +25,7 @@ from sheepdog.daemon.recovery.groups import (
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.ids import REPLICA, always_replicated
 from sheepdog.model.node import NodeId
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.ring import Ring
 
 Place = tuple[NodeId, int]  # a node and a shard index
@@ -93,7 +93,7 @@ class Stored:
     def verdict(self, group: int) -> Verdict:
         """The condition of the objects. Those that are not in it cannot be read."""
         copies, policy = self._scheme(group)
-        need, found = data_strips(policy), self._search(group)
+        need, found = data_shards(policy), self._search(group)
         current = _distinct(found.current)
         either = {place: found.current.get(place, 0) | bits for place, bits in found.unproved.items()}
         readable = at_least(need, _distinct(found.current | either))
@@ -130,7 +130,7 @@ class Stored:
         for number, (epoch, ring) in enumerate(self._rings.items()):
             if not unwritten:
                 break
-            proved = unwritten if min(copies, ring.zones) < data_strips(policy) else 0
+            proved = unwritten if min(copies, ring.zones) < data_shards(policy) else 0
             for place, bits in self._expected(ring, group, unwritten, copies, policy).items():
                 node, index = place
                 live = valid = 0

@@ -97,7 +97,7 @@ class SavedVolumes(Protocol):
         """Writes the volume table to the file, or logs why it cannot."""
 
 
-class MetadataKeeper:
+class MetadataPort:
     """What the membership needs of the cluster's metadata; see ``daemon.metadata``. This one has none."""
 
     async def greeting(self) -> tuple[int, ...]:

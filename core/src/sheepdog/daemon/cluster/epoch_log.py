@@ -4,7 +4,7 @@ Epochs that began while this sheep was not there are asked from other members. T
 members (``stamp``), so that every sheep reports the same history.
 
 Two epochs can have the same number: one that an outage cut off before the other hosts had logged it, and the one in
-which those hosts continued. The metadata tells which one counts (``MetadataKeeper.supersedes``), or else the time.
+which those hosts continued. The metadata tells which one counts (``MetadataPort.supersedes``), or else the time.
 """
 
 from __future__ import annotations

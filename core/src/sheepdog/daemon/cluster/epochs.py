@@ -16,10 +16,10 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.admission import (
     DirectoryGuard,
     Member,
-    MetadataKeeper,
+    MetadataPort,
 )
 from sheepdog.daemon.cluster.epoch_log import EpochLog
-from sheepdog.daemon.cluster.session import SessionKeeper
+from sheepdog.daemon.cluster.session import SessionOwner
 from sheepdog.daemon.cluster.witness import witnessed
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
@@ -33,7 +33,7 @@ from sheepdog.model.vacancies import NO_VACANCIES, Vacancies
 logger = logging.getLogger(__name__)
 
 
-class Epochs(SessionKeeper):
+class Epochs(SessionOwner):
     """The members and the epochs, as one sheep knows them."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Epochs(SessionKeeper):
         self.epoch_nodes: tuple[Node, ...] = ()  # members of state.epoch as logged
         self.classes = NO_CLASSES  # of state.epoch
         self.guard = DirectoryGuard()
-        self.metadata = MetadataKeeper()
+        self.metadata = MetadataPort()
         self._backend = backend
         self._clock = clock
         self._members: dict[NodeId, Member] = {}  # in the order of joining

@@ -25,7 +25,7 @@ from sheepdog.contracts.cluster import Delivered, Left
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import APPLIED, FAILED, Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
-from sheepdog.daemon.cluster.session import SessionKeeper
+from sheepdog.daemon.cluster.session import SessionOwner
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
@@ -56,7 +56,7 @@ class _Pauses:
 class FailedChanges:
     """Handles failed changes on one sheep. The handler of the session's events calls it."""
 
-    def __init__(self, session: SessionKeeper, sequencer: Sequencer, others: Callable[[], Sequence[NodeId]]) -> None:
+    def __init__(self, session: SessionOwner, sequencer: Sequencer, others: Callable[[], Sequence[NodeId]]) -> None:
         """:param others: the admitted members but this one."""
         self._session = session
         self._sequencer = sequencer

@@ -33,7 +33,7 @@ PING_S = 5.0  # how long the answer about the driver waits for a broadcast to co
 RESEND_S = 0.2  # between attempts to broadcast while the coordination service does not answer
 
 
-class SessionKeeper(ABC):
+class SessionOwner(ABC):
     """Owns the session of one sheep. What the events mean is up to the subclass.
 
     An error of the handler is not caught: a member that cannot apply the events in order must stop.

@@ -29,7 +29,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
 from sheepdog.model.names import HTTP_USERS, is_object_store
 from sheepdog.model.plural import plural
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change
@@ -353,7 +353,7 @@ class Listing:
     def _unwritable(self, header: InodeHeader) -> str:
         """Why the present zones do not take the volume's writes; empty if they do."""
         state, strict = self._state, ClusterFlag.STRICT in self._state.flags
-        needed = header.nr_copies if strict else data_strips(header.copy_policy) if header.copy_policy else 0
+        needed = header.nr_copies if strict else data_shards(header.copy_policy) if header.copy_policy else 0
         disk_class = state.class_of(header.vdi_id) if needed else ""
         zones = (state.ring.of_class(disk_class) if disk_class else state.ring).zones
         if zones >= needed:

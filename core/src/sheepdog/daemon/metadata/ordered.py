@@ -163,7 +163,7 @@ class OrderedSettings:
         return best[2] if best and best[0].rank > self._rows.position.rank else None
 
     def supersedes(self, greeting: Greeting) -> bool | None:
-        """See ``MetadataKeeper``."""
+        """See ``MetadataPort``."""
         greetings = (one.greeting for one in self._membership.members() if one.greeting.ctime == greeting.ctime)
         ours = [starts for one in greetings if one.epoch == self._state.epoch and (starts := _starts(one)) is not None]
         theirs = _starts(greeting)

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import anyio
 
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.admission import MetadataKeeper
+from sheepdog.daemon.cluster.admission import MetadataPort
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields, Greeting
@@ -106,7 +106,7 @@ class FormerSettings(Protocol):
         """Removes the files that the file ``metadata`` has replaced."""
 
 
-class Settings(MetadataKeeper):
+class Settings(MetadataPort):
     """The settings as one node has them."""
 
     def __init__(
@@ -154,7 +154,7 @@ class Settings(MetadataKeeper):
         return Feature.METADATA in self._state.features.on
 
     @property
-    def _keeper(self) -> OrderedSettings | FormerSettings:
+    def _active(self) -> OrderedSettings | FormerSettings:
         return self._ordered if self.is_ordered else self._merged
 
     @property
@@ -195,7 +195,7 @@ class Settings(MetadataKeeper):
 
     def trashed_text(self, identity: str, subject: str) -> str | None:
         """A setting of the volume in the trash that has this id."""
-        return self._keeper.trashed_text(identity, subject)
+        return self._active.trashed_text(identity, subject)
 
     def stored(self, subject: str) -> dict[bytes, str]:
         """The texts in this node's own copy, which need not be in force. They may be outdated."""
@@ -232,7 +232,7 @@ class Settings(MetadataKeeper):
         :raises InvalidParameters: something is too long, or there are too many.
         """
         await self.change_even_if_full(changes)
-        await self._keeper.save()
+        await self._active.save()
 
     async def change_even_if_full(self, changes: Sequence[Change]) -> None:
         """As ``change``, but only logs it if this sheep cannot store its file. The other members store theirs."""
@@ -267,7 +267,7 @@ class Settings(MetadataKeeper):
         A failure is only logged, because the other members have them too.
         """
         try:
-            await self._keeper.save()
+            await self._active.save()
             if self._ordered.in_force:
                 await self._merged.remove_files()
         except SheepdogError as error:
@@ -293,7 +293,7 @@ class Settings(MetadataKeeper):
             if total > self.bytes_max + self.bytes_max // 8 * part:
                 raise InvalidParameters(f"the settings of the cluster are limited to {self.bytes_max >> 20} MiB")
         with self._keeping_selectors(*(change.name for change in changes if change.subject == IDENTITY)):
-            self._keeper.put([(change.subject, change.name, change.text) for change in changes])
+            self._active.put([(change.subject, change.name, change.text) for change in changes])
         self._spawn(self.store)
 
     @contextmanager
@@ -303,7 +303,7 @@ class Settings(MetadataKeeper):
         before = {key: self.text(*key) for key in keys} if keys and self._all_know_shares else {}
         yield
         if edits := [(*key, text) for key, text in before.items() if text != self.text(*key)]:
-            self._keeper.put(edits)
+            self._active.put(edits)
 
     def record(self) -> None:
         """Writes the recorded state into its rows. The position always advances, so it stays equal on all members."""
@@ -318,13 +318,13 @@ class Settings(MetadataKeeper):
     def volume_gone(self, name: bytes) -> None:
         """Removes the settings of a deleted volume. Every member calls this at the same point in the order."""
         with self._keeping_selectors(name):
-            self._keeper.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
+            self._active.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
         self._spawn(self.store)
 
     def volume_made(self, name: bytes) -> None:
         """As ``volume_gone``, for a new volume. Its name no longer leads to a renamed one."""
         if name in self.of(FORMER):
-            self._keeper.put([(FORMER, name, None)])
+            self._active.put([(FORMER, name, None)])
             self._spawn(self.store)
 
     def volume_renamed(self, name: bytes, target: bytes, numbers: str) -> None:
@@ -341,7 +341,7 @@ class Settings(MetadataKeeper):
         if is_selector(name) and not is_selector(target) and self._all_know_shares:
             more += [(subject, target, self.text(subject, target)) for subject in (SCHEDULE, SCHEDULE + RUN)]
         with self._keeping_selectors(name, target):
-            self._keeper.volume_renamed(name, target, more)
+            self._active.volume_renamed(name, target, more)
         self._spawn(self.store)
 
     def former_names(self, name: bytes) -> list[bytes]:

@@ -28,7 +28,7 @@ from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.daemon.storage.write_cache import WriteCache
-from sheepdog.toolkit.filestore.open_files import new_look
+from sheepdog.toolkit.filestore.open_files import new_path_cache
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op
@@ -156,7 +156,7 @@ class Primary:
         :param fetched: the local replicas were missing, and have just been fetched.
         """
         state, divergent, queues = self._state, self.divergent, self.queues
-        file_check = new_look() if len(batch) > 1 else None
+        file_check = new_path_cache() if len(batch) > 1 else None
         lone = file_check is None and not queued and not divergent.in_flight
         for write in batch:
             oid, offset, data, placement, done = write.oid, write.offset, write.data, write.placement, write.applied

@@ -22,7 +22,7 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.daemon.storage.write_cache import WriteCache
-from sheepdog.toolkit.filestore.open_files import new_look
+from sheepdog.toolkit.filestore.open_files import new_path_cache
 from sheepdog.wire.peer_messages import ReplicaDiscard
 from sheepdog.wire.results import Result
 
@@ -67,7 +67,7 @@ class Replica:
         """
         shards, held = self._shards, self._held
         self._note(connection, batch)
-        file_check = new_look() if len(batch) > 1 else None
+        file_check = new_path_cache() if len(batch) > 1 else None
         made: list[int] = []
         keys: list[ShardKey] = []  # of the writes that wait for a flush
         for id_, key, offset, data, _, _ in batch:

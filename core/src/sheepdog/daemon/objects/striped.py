@@ -35,7 +35,7 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, collect, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.strip_memory import Pieces
+from sheepdog.daemon.storage.undo_memory import Pieces
 from sheepdog.wire.extensions import STRIP_WRITE
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op

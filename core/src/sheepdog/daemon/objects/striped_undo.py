@@ -47,13 +47,13 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import REDO_BYTES_MAX
-from sheepdog.daemon.storage.strip_memory import (
+from sheepdog.daemon.storage.undo_memory import (
     COUNT_MASK,
     NODE_PACKED_BYTES,
+    CodedChange,
     Pieces,
     Record,
-    StripChange,
-    StripMemory,
+    UndoMemory,
     unpack_nodes,
 )
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
@@ -111,7 +111,7 @@ class ShardUndo:
         self._divergent = divergent
         self._peers = peers
         self._shards = shards
-        self.memory = shards.store.log.strips_left.copy() if shards and shards.store.log else StripMemory()
+        self.memory = shards.store.log.undo_left.copy() if shards and shards.store.log else UndoMemory()
         if shards is not None:
             try:
                 _retire_revived(shards.store, self.memory.records.values())
@@ -218,8 +218,8 @@ class ShardUndo:
             empty = len(pieces) == 1 and not len(pieces[0][1])  # its read has shown that the shard exists
             record = Record(number, epoch, start, key, () if empty else before, replica_nodes, exchange=staged)
             self.memory.note(record, low_water)
-            change = StripChange(record, low_water, () if staged or empty else pieces, staged, discards)
-            shards.write_strip(change, partial(stored, staged=staged, noted=True))
+            change = CodedChange(record, low_water, () if staged or empty else pieces, staged, discards)
+            shards.write_coded(change, partial(stored, staged=staged, noted=True))
 
         def stored(result: int, _: object, staged: Staged | None, noted: bool = False) -> None:
             if result and noted:
@@ -312,7 +312,7 @@ class ShardUndo:
             if shards is not None and (log := shards.store.log) is not None:
                 # After the change itself, which may be on its way to the journal still.
                 key = record.key if record is not None else ShardKey(oid)
-                shards.run(key, partial(log.keep_strip, oid, number), done)
+                shards.run(key, partial(log.keep_change, oid, number), done)
             else:
                 done(0, None)
             return
@@ -397,12 +397,12 @@ class ShardUndo:
         self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
 
 
-def state_in(memory: StripMemory, oid: int, asked: int) -> UndoState:
+def state_in(memory: UndoMemory, oid: int, asked: int) -> UndoState:
     """The report of a node with this memory on an object, and on the change with the number ``asked``."""
     knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
     if (record := memory.records.get(oid)) is None:
         return UndoState(0, 0, 0, False, knows, complete, ())
-    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.holders)
+    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.nodes)
 
 
 def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, bool]:
@@ -453,7 +453,7 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
             store.sync_stale()
 
     if log is not None:
-        log.doubt_strip(record)
+        log.doubt_change(record)
     _retire_revived(store, (record,))
     for _ in range(3):  # the shard may be marked stale between two checks
         with suppress(ObjectNotFound):
@@ -470,7 +470,7 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
     else:
         raise StoreBusy(f"oid={key.oid:016x} is being moved")
     if log is not None:
-        log.drop_strip(key)
+        log.drop_undo(key)
 
 
 def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:

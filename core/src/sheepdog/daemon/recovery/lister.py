@@ -44,7 +44,7 @@ from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
 from sheepdog.model.ordering import PART, in_order
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import OBJECT_PAGE, RECOVERY_POINT
 from sheepdog.wire.header import Request
@@ -349,7 +349,7 @@ class Lister:
     async def cramped(self, oids: Iterable[int]) -> list[int]:
         """Those of the objects that need more shards to be read than the ring has zones, ascending."""
         state = self._state
-        if all(data_strips(policy) <= state.ring.zones for policy in (state.copy_policy, *state.vdis.policies)):
+        if all(data_shards(policy) <= state.ring.zones for policy in (state.copy_policy, *state.vdis.policies)):
             return []
         found: set[int] = set()
         for number, oid in enumerate(oids):

@@ -40,7 +40,7 @@ class Batcher:
                 for action in actions:
                     try:
                         action()
-                    except Exception:  # the output of the other connections must leave all the same
+                    except Exception:  # the output of the other connections must still be sent
                         logger.exception("an action at the end of a pass failed")
         finally:
             self._depth -= 1

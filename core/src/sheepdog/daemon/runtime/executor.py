@@ -2,7 +2,7 @@
 
 A hop to another thread and back through asyncio's own executor costs a future, two callbacks and one wake-up of the
 loop for each piece of work. Here the workers append what they finished to a deque, and only the first one to do so
-since the loop last looked wakes it; under load most completions ride on a wake-up that somebody else paid for.
+since the loop last emptied the deque wakes the loop. Under load, most completions therefore share a wake-up.
 Measured on uvloop with empty work, CPU of both threads: 52 µs with one piece of work outstanding (two thread switches),
 3.0 µs with 16, 1.3 µs with 64; anyio's ``to_thread.run_sync`` 72 µs.
 
@@ -115,7 +115,7 @@ class ThreadExecutor:
 
     @property
     def outstanding(self) -> int:
-        """Pieces of work that wait, are under way, or of which nobody has heard yet that they ended."""
+        """The number of pieces of work that wait, run, or have ended without their callback having run."""
         return self._outstanding + (0 if self.ring is None else len(self.ring.in_flight))
 
     def working_s(self) -> float:

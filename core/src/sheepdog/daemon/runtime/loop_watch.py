@@ -1,12 +1,12 @@
-"""Names what holds the event loop: nobody is answered while one callback runs.
+"""Reports which callback blocks the event loop, because the node answers no request while one callback runs.
 
-A thread looks at the stack of the loop's thread. It costs nothing per callback: the kernel wakes it when the process
-has used some CPU time (``ITIMER_PROF``), and beyond that once a second, so an idle sheep stays idle. What is seen twice
-is one and the same callback if the loop has not run what was queued at the first look.
+A thread samples the stack of the loop's thread. That costs nothing per callback: the kernel wakes the thread when the
+process has used some CPU time (``ITIMER_PROF``), and otherwise once a second, so an idle sheep stays idle. Two samples
+show the same callback if the loop has not yet run what the thread queued at the first sample.
 
-Time counts as that of a callback only while the loop's thread used the CPU, or slept in the kernel though it had one.
-A stopped process, a suspended machine and busy neighbours are therefore nobody's fault here. The ends of a callback,
-up to two looks, are not seen: what is said of its duration is true, and a little less than all.
+Time counts for a callback only while the loop's thread used the CPU, or slept in the kernel though it had one. The
+watch therefore blames no callback for a stopped process, a suspended machine or busy neighbours. It misses up to one
+interval at each end of a callback, so the reported duration is a lower bound.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class LoopWatch:
         self._told = False
         self._seen_s = self._seen_cpu_s = 0.0  # of the previous sample
         self._delay_s: float | None = None  # ``_queued_s`` of the loop's thread then, if that thread was asleep
-        # The signal must reach nobody but the thread that waits for it. Threads inherit what their maker blocks; one
+        # The signal must reach only the thread that waits for it. Threads inherit what their maker blocks; one
         # that does not ignores the signal.
         signal.signal(signal.SIGPROF, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPROF})
@@ -134,7 +134,7 @@ class LoopWatch:
                 self._next(None)
                 return
             now_s, cpu_s = time.monotonic(), time.clock_gettime(self._cpu_clock)
-            stack, outermost = self._look()
+            stack, outermost = self._sample()
             # The signal comes after STEP_S. If the loop used far more CPU time before this thread ran, and this thread
             # was not waiting for a CPU, one long call in C kept the interpreter.
             locked_s = cpu_s - slept_cpu_s if busy else 0.0
@@ -167,7 +167,7 @@ class LoopWatch:
             self._told = True
             self._tell(lasts=True)
 
-    def _look(self) -> tuple[Stack, FrameType | None]:
+    def _sample(self) -> tuple[Stack, FrameType | None]:
         """As ``_callback``, of the loop's thread at this moment.
 
         No garbage is collected meanwhile. ``_current_frames`` of Python 3.11 may do that while it has the list of

@@ -25,7 +25,7 @@ PROBE_FILE = "alive.tmp"  # the next start removes one that a crash has left
 TIMED_FILE = "timed.tmp"
 POLL_S = 0.005
 LIMIT_S_MIN = 4.0  # busy disks need seconds for a flush
-LOOKS = 20  # checks within the limit
+CHECKS = 20  # checks within the limit
 
 
 def probe(directory: str, name: str = PROBE_FILE) -> None:
@@ -66,7 +66,7 @@ class DiskWatch:
         """
         while True:
             # A job that begins after this check cannot exceed the threshold before the next one.
-            await anyio.sleep(max(self._limit_s / LOOKS, self._limit_s / 4 - self._working_s()))
+            await anyio.sleep(max(self._limit_s / CHECKS, self._limit_s / 4 - self._working_s()))
             if self._working_s() < self._limit_s / 4:
                 continue
             self._ask(self._asked, PROBE_FILE)
@@ -108,4 +108,4 @@ class DiskWatch:
     async def answered(self) -> None:
         """Waits until every probe has returned."""
         while self._asked:
-            await anyio.sleep(self._limit_s / LOOKS)
+            await anyio.sleep(self._limit_s / CHECKS)

@@ -11,7 +11,7 @@ without its data would look like an object. The journal file with that entry is 
 
 A change of an erasure-coded shard that may have to be rolled back is journaled first, together with
 its undo record. One write makes both durable before the shard is touched. When the other file takes over, it begins
-with all undo state that is still needed (``strip_memory``). Without ``-j``, ``small_writes`` logs these changes.
+with all undo state that is still needed (``undo_memory``). Without ``-j``, ``small_writes`` logs these changes.
 
 When a shard is marked stale or revived, an entry cancels the replay of its earlier ones. If the journal cannot be
 written, the node flushes all shards, removes the files and continues without it. While a disk refuses that flush, the
@@ -34,7 +34,7 @@ from typing import TypeAlias
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.storage.journal_files import JOURNAL, TAIL_ENTRIES, JournalFile, Left, file_paths
 from sheepdog.daemon.storage.log_ends import LogEnds
-from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory, pack_known
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory, pack_known
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, entry_bytes
 
@@ -78,7 +78,7 @@ class Journal:
         if not os.path.isdir(directory):
             raise ConfigError(f"the journal directory {directory} does not exist")
         left = left or Left()
-        self._strips = self._collecting(left.strips)
+        self._undo = self._collecting(left.undo)
         self._ends = ends = ends or LogEnds(directory, name)
         self._first_place = left.first
         # The number of the last entry. Starting from the clock keeps it apart from those of logs that are gone.
@@ -113,7 +113,7 @@ class Journal:
         try:
             self._files.append(JournalFile(paths[1 - left.first], size_bytes // 2, synced=synced, zeroed=zeroed))
         except ConfigError:
-            if not self._strips.records:  # otherwise the files have undo records that are still needed
+            if not self._undo.records:  # otherwise the files have undo records that are still needed
                 self._remove_files()
             raise
         ends.obsolete_up_to(replayed)
@@ -136,8 +136,8 @@ class Journal:
         self._flush_store, self._write_out = flush_store, write_out
 
     @staticmethod
-    def _collecting(strips: StripMemory) -> StripMemory:
-        made = strips.copy()
+    def _collecting(undo: UndoMemory) -> UndoMemory:
+        made = undo.copy()
         made.freed = []
         return made
 
@@ -185,8 +185,8 @@ class Journal:
             if self._full is not None:
                 self._news.notify_all()
 
-    def takes_together(self, changes: Sequence[StripChange]) -> bool:
-        """Whether one ``add_strips`` may get all these changes.
+    def takes_together(self, changes: Sequence[CodedChange]) -> bool:
+        """Whether one ``add_coded`` may get all these changes.
 
         Their entries must fit into the half of a file that ``_carry`` leaves free. Otherwise they could fill both
         files, and their commit would wait for the first, which is not emptied until the changes are made.
@@ -194,7 +194,7 @@ class Journal:
         length = sum(entry_bytes(one.record.size_bytes + one.size_bytes + _META_BYTES) for one in changes)
         return length <= self.entry_bytes_max // 2
 
-    def add_strips(self, changes: Sequence[StripChange], redos: Sequence[bool]) -> list[int]:
+    def add_coded(self, changes: Sequence[CodedChange], redos: Sequence[bool]) -> list[int]:
         """Adds undo entries for erasure-coded shards, and returns their numbers, or 0 for a change without one.
 
         With ``redo``, an entry also has the new data. The caller calls ``applied`` when it has made the changes. The
@@ -208,7 +208,7 @@ class Journal:
                     numbers.append(0)
                     continue
                 record = change.record if change.record.whole == redo else change.record._replace(whole=redo)
-                self._strips.note(record, change.low_water)
+                self._undo.note(record, change.low_water)
                 exchange = change.staged is not None
                 data = record.pack(change.low_water, change.pieces if redo else (), redo=exchange)
                 numbers.append(self.add(JournalKind.UNDO, record.key, data, applying=True))
@@ -217,52 +217,52 @@ class Journal:
     def freed(self) -> list[tuple[ShardKey, int]]:
         """Returns the old contents that the store may release once the entries so far are durable."""
         with self._lock:
-            self._strips.drop_complete_exchanges()
-            freed, self._strips.freed = self._strips.freed or [], []
+            self._undo.drop_complete_exchanges()
+            freed, self._undo.freed = self._undo.freed or [], []
             return freed
 
     def not_yet(self, freed: Iterable[tuple[ShardKey, int]]) -> None:
         """Has the next ``freed`` return these contents again, because the entries were not written."""
         with self._lock:
-            self._strips.freed = [*(self._strips.freed or ()), *freed]
+            self._undo.freed = [*(self._undo.freed or ()), *freed]
 
-    def finish_strip(self, record: Record) -> int:
+    def finish_change(self, record: Record) -> int:
         """Logs that a change whose entry has no new data is complete, and returns the number of the entry."""
         with self._lock:
-            self._strips.finish(record.key, record.number)
+            self._undo.finish(record.key, record.number)
             return self.add(JournalKind.DONE, record.key, offset=record.number)
 
-    def doubt_strip(self, record: Record) -> int:
+    def doubt_change(self, record: Record) -> int:
         """Logs that a rollback begins, so the shard may have only a part of the change. Returns the entry number."""
         with self._lock:
-            self._strips.doubt(record.key, record.number)
+            self._undo.doubt(record.key, record.number)
             return self.add(JournalKind.DONE, record.key, offset=record.number, create=True)
 
     def meet_primary(self, primary: int, low_water: int) -> None:
         """Logs the low-water mark of a primary that is about to send changes of erasure-coded shards."""
         with self._lock:
-            self._strips.mark(primary, low_water)
-            self.add(JournalKind.STRIPS, ShardKey(0), pack_known({primary: low_water}, {}))
+            self._undo.mark(primary, low_water)
+            self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({primary: low_water}, {}))
 
-    def keep_strip(self, oid: int, number: int) -> None:
+    def keep_change(self, oid: int, number: int) -> None:
         """Logs the decision that this change of an erasure-coded object stays."""
         with self._lock:
-            self._strips.keep(oid, number)
-            self.add(JournalKind.STRIPS, ShardKey(0), pack_known({}, {oid: number}))
+            self._undo.keep(oid, number)
+            self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({}, {oid: number}))
 
-    def drop_strip(self, key: ShardKey) -> int:
+    def drop_undo(self, key: ShardKey) -> int:
         """Drops the undo record of the shard. Returns the number of the entry, or 0 if it had no record."""
         with self._lock:
-            record = self._strips.records.get(key.oid)
+            record = self._undo.records.get(key.oid)
             if record is None or record.key != key:
                 return 0
-            self._strips.drop(key.oid)
+            self._undo.drop(key.oid)
             return self.add(JournalKind.DROPPED, key)
 
-    def strips(self) -> StripMemory:
+    def undo(self) -> UndoMemory:
         """A copy of the undo state."""
         with self._lock:
-            return self._strips.copy()
+            return self._undo.copy()
 
     def mentions(self, key: ShardKey) -> bool:
         """Whether a replay would touch the shard."""
@@ -396,7 +396,7 @@ class Journal:
         length = 0
         left_out = 0
         with self._lock:
-            known = list(self._strips.snapshot())
+            known = list(self._undo.snapshot())
             needed = sum(entry_bytes(len(data)) for _, _, data in known)
             # At least half of the file stays free for new entries.
             room = needed if file.grow(max(file.size_bytes, 2 * needed)) else file.size_bytes // 2
@@ -543,7 +543,7 @@ class Journal:
         with self._io:
             with self._lock:
                 self._pending = []
-                self._strips = self._collecting(StripMemory())
+                self._undo = self._collecting(UndoMemory())
                 for file in self._files:
                     file.keys.clear()
             if self.failed:
@@ -567,10 +567,10 @@ class Journal:
 
     def finish(self) -> None:
         """Flushes all shards at a clean stop, and removes the files unless the next start has a rollback to do."""
-        keep = any(record.undoing for record in self.strips().records.values())
+        keep = any(record.undoing for record in self.undo().records.values())
         try:
             if keep:
-                self._keep_only_strips()
+                self._keep_only_undo()
             else:
                 self.empty()
         except (StoreError, OSError) as error:
@@ -578,7 +578,7 @@ class Journal:
             keep = True
         self.close(remove=not keep)
 
-    def _keep_only_strips(self) -> None:
+    def _keep_only_undo(self) -> None:
         """As ``empty``, but the files keep the undo state at every moment."""
         if not self.commit():
             return

@@ -22,7 +22,7 @@ from itertools import takewhile
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
 from sheepdog.daemon.storage.direct_appends import PAGE_BYTES, DirectAppender
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
-from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
+from sheepdog.daemon.storage.undo_memory import CodedChange, UndoMemory
 from sheepdog.errors import (
     ConfigError,
     InvalidParameters,
@@ -80,7 +80,7 @@ class Left:
     first: int = 0
     number: int = 0
     tail: set[int] = field(default_factory=set)
-    strips: StripMemory = field(default_factory=StripMemory)
+    undo: UndoMemory = field(default_factory=UndoMemory)
 
 
 class JournalFile:
@@ -325,10 +325,10 @@ def _replay_entries(entries: list[JournalEntry], replay: _Replay, left: Left | N
     if left is not None:
         left.number = max(left.number, *(entry.number for entry in entries), 0)
         for entry in entries:
-            left.strips.take(entry)
+            left.undo.take(entry)
         left.tail |= {one.oid for one in entries[-TAIL_ENTRIES:] if one.kind in _REPLAYED and one.index == REPLICA}
-        left.strips.drop_complete_exchanges()  # their files may have got other contents since
-    records = left.strips.records.values() if left is not None else ()
+        left.undo.drop_complete_exchanges()  # their files may have got other contents since
+    records = left.undo.records.values() if left is not None else ()
     kept = [(record.key, record.exchange.old) for record in records if record.exchange is not None]
     return replay.run(entries, kept)
 
@@ -366,7 +366,7 @@ class _Replay:
     def __init__(self, store: ObjectStore, block_size_shift: int, sparse: bool) -> None:
         self._store = store
         self._shift = block_size_shift
-        self._strips: dict[int, int] = {}
+        self._ec_indexes: dict[int, int] = {}
         self._missing = 0
         self._sparse = sparse
 
@@ -374,7 +374,7 @@ class _Replay:
         """:param kept: old contents that a later rollback may need."""
         if any(not entry.checked for entry in entries):
             # The original does not log the shard index. A node has only one shard of each object.
-            self._strips = {key.oid: key.index for key in self._store.keys() if key.index != REPLICA}  # noqa: SIM118
+            self._ec_indexes = {key.oid: key.index for key in self._store.keys() if key.index != REPLICA}  # noqa: SIM118
         begin: dict[ShardKey, int] = {}
         exchanges: dict[ShardKey, tuple[int, Staged]] = {}
         for position, entry in enumerate(entries):
@@ -384,7 +384,7 @@ class _Replay:
             if entry.kind in _REPLACED or (entry.kind is JournalKind.STORE and entry.create):
                 exchanges.pop(key, None)  # this entry supersedes the exchange
             elif entry.kind is JournalKind.UNDO:
-                staged = StripChange.unpack(key, entry.data).staged
+                staged = CodedChange.unpack(key, entry.data).staged
                 if staged is not None:
                     exchanges.pop(key, None)
                     exchanges[key] = position, staged
@@ -450,14 +450,14 @@ class _Replay:
     def _key(self, entry: JournalEntry) -> ShardKey:
         if entry.checked:
             return ShardKey(entry.oid, entry.index)
-        return ShardKey(entry.oid, self._strips.get(entry.oid, REPLICA))
+        return ShardKey(entry.oid, self._ec_indexes.get(entry.oid, REPLICA))
 
     def _apply(self, key: ShardKey, entry: JournalEntry) -> None:
         store = self._store
         if entry.kind is JournalKind.REMOVE:
             store.remove(key)
         elif entry.kind is JournalKind.UNDO:
-            for offset, data in StripChange.unpack(key, entry.data).pieces:
+            for offset, data in CodedChange.unpack(key, entry.data).pieces:
                 store.write(key, data, offset_bytes=offset, durable=False)
         elif entry.kind is JournalKind.SHARE:
             self._share(key, ShardKey(entry.offset))

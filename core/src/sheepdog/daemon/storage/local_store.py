@@ -24,10 +24,10 @@ from sheepdog.contracts.store_interfaces import (
     SelfChecking,
 )
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
-from sheepdog.daemon.storage.write_log import StripLog
+from sheepdog.daemon.storage.write_log import CodedLog
 from sheepdog.errors import StoreError
 from sheepdog.toolkit.filestore.direct import DirectFiles
-from sheepdog.toolkit.filestore.open_files import Look, Ticket
+from sheepdog.toolkit.filestore.open_files import PathCache, Ticket
 from sheepdog.toolkit.held import Readable
 from sheepdog.toolkit.net.file_ranges import FileRange
 
@@ -56,7 +56,7 @@ class AddedChecksums(Protocol):
     def use(self, engine: ObjectStore) -> None:
         """Uses this engine from now on. It must have all shards of the previous one."""
 
-    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, path_cache: PathCache | None = None) -> bool:
         """The fast path of ``try_write``."""
 
     def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
@@ -89,7 +89,7 @@ class LocalStore(ObjectStore):
     def __init__(self, engine: ObjectStore, checksums: AddedChecksums | None = None) -> None:
         assert checksums is None or checksums.engine is engine, "the checksums belong to another engine"
         self.checksums = checksums
-        self.log: StripLog | None = None
+        self.log: CodedLog | None = None
         self.small_writes: UndoLog | None = None
         """The same as ``log``, unless the sheep has a journal for everything."""
         self.converted = False
@@ -115,7 +115,7 @@ class LocalStore(ObjectStore):
         self.integrity = engine.integrity if isinstance(engine, SelfChecking) else None
         self.with_log(self.log)
 
-    def with_log(self, log: StripLog | None) -> LocalStore:
+    def with_log(self, log: CodedLog | None) -> LocalStore:
         """Passes all changes through this log from now on, which must use ``checked``. Returns this store."""
         self.log, self._logged = log, log or self.checked
         self.small_writes = log if isinstance(log, UndoLog) else None

@@ -178,7 +178,7 @@ class LocalStores:
         small_writes.replay(store, block_size_shift=shift, sparse=thin)
         if thin:
             mark(sorted(small_writes.left.tail))
-        left, ends = Left(strips=small_writes.left.strips), self._journal_ends
+        left, ends = Left(undo=small_writes.left.undo), self._journal_ends
         return start_journal(
             config, store, block_size_shift=shift, left=left, leaving=small_writes.begin, ends=ends, sparse=thin
         )

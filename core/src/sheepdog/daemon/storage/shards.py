@@ -25,20 +25,20 @@ from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.strip_memory import StripChange
+from sheepdog.daemon.storage.undo_memory import CodedChange
 from sheepdog.daemon.storage.waves import Waves
-from sheepdog.daemon.storage.write_log import StripLog
+from sheepdog.daemon.storage.write_log import CodedLog
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDamaged, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
-from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, Look
+from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, PathCache
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
 INLINE_BYTES_MAX = 64 * 1024
-ASIDE_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
+THREAD_READ_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
 # Limits for the small and the large changes of erasure-coded shards in flight. The journal has room for more than all
 # of them, so no writer with an entry in one of its files waits for that file to be emptied.
 SMALL_BYTES_MAX = 2 << 20
@@ -82,7 +82,7 @@ class Shards:
         self._direct = direct
         self.replace(store)
         self.disk_failed = device_failed  # also for errors that are met outside of this class
-        self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
+        self._queues: dict[ShardKey, deque[Callable[[], None]]] = {}
         self.changed: set[int] = set()
         """The objects of which a change has begun. ``recovery.change_record`` empties this."""
         self.written: list[tuple[int, int, int]] | None = None
@@ -91,11 +91,11 @@ class Shards:
             lambda: self.store, self._before_commit, self._failed, executor, batcher, clock, spawn
         )
         self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
-        self._strips: deque[tuple[StripChange, Done]] = deque()
-        self._large_strips: deque[tuple[StripChange, Done]] = deque()
+        self._small: deque[tuple[CodedChange, Done]] = deque()
+        self._large: deque[tuple[CodedChange, Done]] = deque()
         self._large_bytes = 0  # of the large changes in flight
-        self._strips_deferred = False  # ``_start_large_strips`` is scheduled
-        self._small_strips = Gathering(self._start_small_strips, batcher, clock, spawn, waits=durable)
+        self._is_deferred = False  # ``_start_large`` is scheduled
+        self._gathering = Gathering(self._start_small, batcher, clock, spawn, waits=durable)
         # Recovery sets these: the gate for shards that must not be used yet, and its notifications.
         self.gate: Callable[[ShardKey], bool] | None = None
         self.removed: Callable[[ShardKey], None] = _nothing
@@ -122,11 +122,11 @@ class Shards:
 
     def busy(self, key: ShardKey) -> bool:
         """Whether a worker is changing this shard."""
-        return key in self._lanes
+        return key in self._queues
 
     def changing(self) -> list[ShardKey]:
         """All shards that workers are changing."""
-        return list(self._lanes)
+        return list(self._queues)
 
     def is_gated(self, key: ShardKey) -> bool:
         """Whether the shard may have missed changes, and must not be used until recovery has checked it."""
@@ -146,7 +146,7 @@ class Shards:
         """
         if self.gate is not None and self._gated(key, done):
             return
-        if length < ASIDE_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
+        if length < THREAD_READ_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
             self._read(key, offset, new_buffer(length), done)
             return
         buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
@@ -218,14 +218,14 @@ class Shards:
         else:
             self.commit(key, done)
 
-    def try_write(self, key: ShardKey, offset: int, data: Buffer, look: Look | None = None) -> int | None:
+    def try_write(self, key: ShardKey, offset: int, data: Buffer, path_cache: PathCache | None = None) -> int | None:
         """Writes to an existing shard if that needs no waiting. Otherwise returns ``None``, and ``write`` follows.
 
         This is the fast path without callbacks. If writes are durable, ``commit`` has to follow.
         """
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
-        if len(data) > INLINE_BYTES_MAX or (self._lanes and key in self._lanes) or (self._direct and is_data(key[0])):
+        if len(data) > INLINE_BYTES_MAX or (self._queues and key in self._queues) or (self._direct and is_data(key[0])):
             return None
         write, store = self._write_copy, (key[1] == REPLICA and self._own) or self.store
         if self.written is None:
@@ -233,7 +233,7 @@ class Shards:
         else:
             self.written.append((key[0], offset, len(data)))
         try:
-            written = write is not None and key[1] == REPLICA and write(key, data, offset, look)
+            written = write is not None and key[1] == REPLICA and write(key, data, offset, path_cache)
             if not (written or store.try_write(key, data, offset_bytes=offset)):
                 return None
             if self.durable:
@@ -296,7 +296,7 @@ class Shards:
         self.created(key)
         self.changed.add(key[0])
         self._commits.hurry()
-        if not sparse or self._own is None or key[1] != REPLICA or key in self._lanes:
+        if not sparse or self._own is None or key[1] != REPLICA or key in self._queues:
             return None
         if only_new and not self.lacks(key):
             return None
@@ -333,7 +333,7 @@ class Shards:
         :param summary: that the source must have, or 0.
         """
         own = self._own
-        if own is None or key[1] != REPLICA or key in self._lanes or source in self._lanes:
+        if own is None or key[1] != REPLICA or key in self._queues or source in self._queues:
             return False
         self.changed.add(key[0])
         self._commits.hurry()
@@ -351,7 +351,7 @@ class Shards:
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
-        return self._engine is not None and key not in self._lanes and self._engine.lacks(key)
+        return self._engine is not None and key not in self._queues and self._engine.lacks(key)
 
     def create_from(self, key: ShardKey, content: Callable[[], Buffer], sparse: bool, done: Done) -> None:
         """As ``create``, with all the bytes that ``content()`` returns on a worker thread."""
@@ -398,12 +398,12 @@ class Shards:
         """Removes the shards. Those that no worker is changing share a thread and a commit with other batches."""
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
-            (busy if key in self._lanes else free).append(key)
+            (busy if key in self._queues else free).append(key)
         ended = collect(len(busy) + 1, lambda result: done(result, None))
         for key in free:
             self.removed(key)
             self.changed.add(key[0])
-            self._lanes[key] = deque()
+            self._queues[key] = deque()
         for key in busy:
             self.remove(key, lambda result, _: ended(0 if result == Result.NO_OBJ else result))
         self._removals.add((free, ended))
@@ -421,7 +421,7 @@ class Shards:
         def finished(result: int, _: object) -> None:
             end()
             for key in keys:
-                self._leave_lane(key)
+                self._leave_queue(key)
             for _, ended in batches:
                 ended(result)
 
@@ -440,16 +440,16 @@ class Shards:
 
         def finish(result: int, value: Any) -> None:  # Any: the value of the change
             with self._batcher:
-                self._leave_lane(key)
+                self._leave_queue(key)
                 done(result, value)
 
         if alters:
             self.changed.add(key[0])
-        lane = self._lanes.get(key)
-        if lane is not None:
-            lane.append(lambda: start(finish))
+        queue = self._queues.get(key)
+        if queue is not None:
+            queue.append(lambda: start(finish))
             return
-        self._lanes[key] = deque()
+        self._queues[key] = deque()
         start(finish)
 
     def run_each(self, keys: Iterable[ShardKey], work: Callable[[list[ShardKey]], object], done: Done) -> None:
@@ -457,15 +457,15 @@ class Shards:
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
             self.touched(key)
-            (busy if key in self._lanes else free).append(key)
+            (busy if key in self._queues else free).append(key)
         ended = collect(len(busy) + 1, lambda result: done(result, None))
-        self._lanes.update((key, deque()) for key in free)
+        self._queues.update((key, deque()) for key in free)
         for key in busy:
             self._change(key, partial(work, [key]), lambda result, _: ended(result))
 
         def finished(result: int, _: object) -> None:
             for key in free:
-                self._leave_lane(key)
+                self._leave_queue(key)
             ended(result)
 
         self.submit(partial(work, free), finished)
@@ -478,17 +478,17 @@ class Shards:
             self.changed.add(key[0])
         else:
             self.written.append((key[0], *span))
-        lane = self._lanes.get(key)
-        if lane is not None:
-            lane.append(lambda: self._start_change(key, work, done))
+        queue = self._queues.get(key)
+        if queue is not None:
+            queue.append(lambda: self._start_change(key, work, done))
             return
-        self._lanes[key] = deque()
+        self._queues[key] = deque()
         self._start_change(key, work, done)
 
     def _start_change(self, key: ShardKey, work: Work, done: Done) -> None:
         def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
             with self._batcher:
-                self._leave_lane(key)
+                self._leave_queue(key)
                 result = 0 if error is None else self._failed(error)
                 if isinstance(error, ShardCorrupt) and key.index == REPLICA and self.in_repair(key):
                     result = Result.NETWORK_ERROR  # a write to a part of a bad block can succeed after the repair
@@ -496,32 +496,32 @@ class Shards:
 
         self._executor.submit(work, finished)
 
-    def _leave_lane(self, key: ShardKey) -> None:
-        lane = self._lanes[key]
-        if lane:
-            lane.popleft()()
+    def _leave_queue(self, key: ShardKey) -> None:
+        queue = self._queues[key]
+        if queue:
+            queue.popleft()()
         else:
-            del self._lanes[key]
+            del self._queues[key]
 
     # ---- erasure-coded shards
 
-    def write_strip(self, change: StripChange, done: Done) -> None:
+    def write_coded(self, change: CodedChange, done: Done) -> None:
         """Writes to an erasure-coded shard. With a log, the write can be rolled back even after a crash."""
         key = change.record.key
         if self.gate is not None and self._gated(key, done):
             return
         self.changed.add(key[0])
-        store, lane = self._journaled, self._lanes.get(key)
+        store, queue = self._journaled, self._queues.get(key)
         if store is None:
             self._write_pieces(change, done)
-        elif lane is not None:
-            lane.append(lambda: self._add_strip(change, done))
+        elif queue is not None:
+            queue.append(lambda: self._add(change, done))
         elif change.staged is not None and store.ready_for((change,)):  # these come one by one, and share nothing
-            (failure,) = store.write_strips((change,))
+            (failure,) = store.write_coded((change,))
             done(self._failed(failure) if failure else 0, None)
         else:
-            self._lanes[key] = deque()
-            self._add_strip(change, done)
+            self._queues[key] = deque()
+            self._add(change, done)
 
     def stage(self, key: ShardKey, data: Buffer, done: Callable[[Staged | None], None]) -> None:
         """Stages ``data`` as the shard's next content, if it has the shard's size and the store supports that.
@@ -539,7 +539,7 @@ class Shards:
 
         self._executor.submit(partial(store.stage, key, data, durable=durable), finished)
 
-    def _write_pieces(self, change: StripChange, done: Done) -> None:
+    def _write_pieces(self, change: CodedChange, done: Done) -> None:
         key = change.record.key
         if len(change.pieces) == 1:
             ((offset, data),) = change.pieces
@@ -560,71 +560,71 @@ class Shards:
 
         self._change(key, work, done)
 
-    def _add_strip(self, change: StripChange, done: Done) -> None:
+    def _add(self, change: CodedChange, done: Done) -> None:
         """Schedules a change that is at the head of its shard's queue."""
         if change.size_bytes <= INLINE_BYTES_MAX:
-            self._strips.append((change, done))
-            self._small_strips.add()
+            self._small.append((change, done))
+            self._gathering.add()
         else:
-            self._large_strips.append((change, done))
-            self._start_large_strips_soon()
+            self._large.append((change, done))
+            self._start_large_soon()
 
-    def _start_large_strips_soon(self) -> None:
-        if not self._strips_deferred:
-            self._strips_deferred = True
-            self._batcher.defer(self._start_large_strips)
+    def _start_large_soon(self) -> None:
+        if not self._is_deferred:
+            self._is_deferred = True
+            self._batcher.defer(self._start_large)
 
-    def _start_large_strips(self) -> None:
+    def _start_large(self) -> None:
         """Starts the waiting large changes, each on a thread of its own."""
-        self._strips_deferred = False
-        while self._large_strips:
-            size = self._large_strips[0][0].size_bytes
+        self._is_deferred = False
+        while self._large:
+            size = self._large[0][0].size_bytes
             if self._large_bytes and self._large_bytes + size > LARGE_BYTES_MAX:
                 break
             self._large_bytes += size
-            self._submit_strips([self._large_strips.popleft()])
+            self._submit([self._large.popleft()])
 
-    def _start_small_strips(self) -> int:
+    def _start_small(self) -> int:
         """Starts the next batch of small changes, and returns its size. One batch runs at a time."""
-        batch: list[tuple[StripChange, Done]] = []
+        batch: list[tuple[CodedChange, Done]] = []
         size = 0
-        while self._strips and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
-            batch.append(self._strips.popleft())
+        while self._small and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
+            batch.append(self._small.popleft())
             size += batch[-1][0].size_bytes
         store = self._journaled
         assert store is not None, "the store in use changes to one of the same kind"
         changes = [change for change, _ in batch]
         if store.ready_for(changes):
-            results = store.write_strips(changes)
+            results = store.write_coded(changes)
             # Deferred to the end of the pass, because the caller counts these as in flight now.
-            self._batcher.defer(lambda: self._strips_written(batch, None, results))
+            self._batcher.defer(lambda: self._written(batch, None, results))
         else:
-            self._submit_strips(batch)
+            self._submit(batch)
         return len(batch)
 
-    def _submit_strips(self, batch: list[tuple[StripChange, Done]]) -> None:
+    def _submit(self, batch: list[tuple[CodedChange, Done]]) -> None:
         store = self._journaled
         assert store is not None, "the store in use changes to one of the same kind"
         changes = [change for change, _ in batch]
 
-        self._executor.submit(partial(self._write_strips, store, changes), partial(self._strips_written, batch))
+        self._executor.submit(partial(self._write_batch, store, changes), partial(self._written, batch))
 
-    def _write_strips(self, store: StripLog, changes: list[StripChange]) -> list[StoreError | None]:
+    def _write_batch(self, store: CodedLog, changes: list[CodedChange]) -> list[StoreError | None]:
         if self.durable:
             self.before_flush()
-        return store.write_strips(changes)
+        return store.write_coded(changes)
 
-    def _strips_written(self, batch: list[tuple[StripChange, Done]], error: Exception | None, results: Any) -> None:
+    def _written(self, batch: list[tuple[CodedChange, Done]], error: Exception | None, results: Any) -> None:
         with self._batcher:
             size = batch[0][0].size_bytes
             if size <= INLINE_BYTES_MAX:
-                self._small_strips.ended()
+                self._gathering.ended()
             else:
                 self._large_bytes -= size
-                self._start_large_strips_soon()
+                self._start_large_soon()
             for position, (change, done) in enumerate(batch):
                 failure = error or results[position]
-                self._leave_lane(change.record.key)
+                self._leave_queue(change.record.key)
                 done(self._failed(failure) if failure else 0, None)
 
     def submit(self, work: Work, done: Done) -> None:

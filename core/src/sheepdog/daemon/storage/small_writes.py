@@ -24,8 +24,8 @@ from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal, WriteOut
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.log_ends import LogEnds
-from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
-from sheepdog.daemon.storage.write_log import StripLog, WrappedIncoming
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
+from sheepdog.daemon.storage.write_log import CodedLog, WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 
@@ -75,8 +75,8 @@ class SmallWriteLog:
         :raises ConfigError: there is no space.
         """
         if left is not None:
-            self.left.strips = left.strips
-        if self._made is None and (left_journal(self._directory, SMALL_WRITES) or self.left.strips.marks):
+            self.left.undo = left.undo
+        if self._made is None and (left_journal(self._directory, SMALL_WRITES) or self.left.undo.marks):
             self._made = self._make()
 
     def give_up(self) -> None:
@@ -116,9 +116,9 @@ class SmallWriteLog:
         if self._made is not None:
             self._made.serve(self._flush, self._write_out)
 
-    def strips(self) -> StripMemory:
+    def undo(self) -> UndoMemory:
         """The undo state of the erasure-coded shards."""
-        return self.left.strips if self._made is None else self._made.strips()
+        return self.left.undo if self._made is None else self._made.undo()
 
     @property
     def made(self) -> Journal | None:
@@ -142,7 +142,7 @@ class SmallWriteLog:
             self._made.finish()
 
 
-class UndoLog(StripLog):
+class UndoLog(CodedLog):
     """Logs the changes of erasure-coded shards, and passes those of replicas on to the store."""
 
     def __init__(self, checked: ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
@@ -176,7 +176,7 @@ class UndoLog(StripLog):
         journal = self._log.made
         if journal is None or journal.failed or not keys:
             return
-        dropped = [journal.drop_strip(key) for key in keys] if gone else []
+        dropped = [journal.drop_undo(key) for key in keys] if gone else []
         logged = journal.mentioned(keys)
         if logged and self._log.synced:
             self._checked.sync(logged)
@@ -195,13 +195,13 @@ class UndoLog(StripLog):
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
         make = partial(self._checked.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
-        self._make_anew(key, make, durable=durable)
+        self._recreate(key, make, durable=durable)
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self._checked.receive(key, size_bytes, sparse=sparse)
-        return WrappedIncoming(inner, partial(self._make_anew, key, inner.finish))
+        return WrappedIncoming(inner, partial(self._recreate, key, inner.finish))
 
-    def _make_anew(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
+    def _recreate(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
         with self.making((key,)):
             if key.index != REPLICA:
                 self._void(key, gone=True)
@@ -259,12 +259,12 @@ class UndoLog(StripLog):
 
     # ---- erasure-coded shards
 
-    def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
+    def write_coded(self, changes: Sequence[CodedChange]) -> list[StoreError | None]:
         if self._log.get() is None:
             return [self._change(change, False) for change in changes]
-        return super().write_strips(changes)
+        return super().write_coded(changes)
 
-    def ready_for(self, changes: Sequence[StripChange]) -> bool:
+    def ready_for(self, changes: Sequence[CodedChange]) -> bool:
         journal = self._log.made
         if self._log.synced or journal is None:
             return False
@@ -281,10 +281,10 @@ class UndoLog(StripLog):
             self._checked.sync([key])
             self._journal.add(JournalKind.FORGET, key)  # is committed together with the undo entry
 
-    def _redo(self, change: StripChange) -> bool:
+    def _redo(self, change: CodedChange) -> bool:
         return self._log.synced and change.size_bytes <= REDO_BYTES_MAX
 
-    def _change(self, change: StripChange, journaled: bool) -> StoreError | None:
+    def _change(self, change: CodedChange, journaled: bool) -> StoreError | None:
         key = change.record.key
         try:
             self._apply(change, durable=self._log.synced and not journaled)
@@ -295,7 +295,7 @@ class UndoLog(StripLog):
             return error
         return None
 
-    def _give_up(self, change: StripChange) -> None:
+    def _give_up(self, change: CodedChange) -> None:
         if self._log.made is not None:
             super()._give_up(change)
         elif change.staged is not None:
@@ -305,17 +305,17 @@ class UndoLog(StripLog):
         if self._log.get() is not None:
             super().meet_primary(primary, low_water)
 
-    def keep_strip(self, oid: int, number: int) -> None:
+    def keep_change(self, oid: int, number: int) -> None:
         if self._log.get() is not None:
-            super().keep_strip(oid, number)
+            super().keep_change(oid, number)
 
-    def doubt_strip(self, record: Record) -> None:
+    def doubt_change(self, record: Record) -> None:
         if self._log.made is not None:
-            super().doubt_strip(record)
+            super().doubt_change(record)
 
-    def drop_strip(self, key: ShardKey) -> None:
+    def drop_undo(self, key: ShardKey) -> None:
         if self._log.made is not None:
-            super().drop_strip(key)
+            super().drop_undo(key)
 
     def close(self) -> None:
         if self._log.made is None or self._log.made.gone:

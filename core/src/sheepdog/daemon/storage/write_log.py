@@ -17,7 +17,7 @@ from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import OrderedCommits
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.journal import Journal, WriteOut
-from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
 from sheepdog.errors import StoreError, StoreFull
 from sheepdog.model.journal_entry import JournalKind
 
@@ -32,14 +32,14 @@ class Log(Protocol):
     def made(self) -> Journal | None:
         """The journal, if there is one yet."""
 
-    def strips(self) -> StripMemory:
+    def undo(self) -> UndoMemory:
         """The records of the last changes of erasure-coded shards."""
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None], write_out: WriteOut | None = None) -> None:
         """Sets ``flush_store``, which must make all applied changes of the given shards durable."""
 
 
-class StripLog:
+class CodedLog:
     """Changes erasure-coded shards so that the change can be rolled back, also after a crash."""
 
     def __init__(self, checked: ObjectStore, engine: ObjectStore, journal: Log) -> None:
@@ -53,7 +53,7 @@ class StripLog:
         """The shards with changes that are neither logged nor flushed, each with a token of its last change."""
         self._revived: dict[ShardKey, object] = {}
         """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
-        self.strips_left = journal.strips()  # as the start found them
+        self.undo_left = journal.undo()  # as the start found them
         journal.serve(self._flush, self._write_out)
 
     def use(self, checked: ObjectStore, engine: ObjectStore) -> None:
@@ -140,7 +140,7 @@ class StripLog:
 
     # ---- erasure-coded shards
 
-    def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
+    def write_coded(self, changes: Sequence[CodedChange]) -> list[StoreError | None]:
         """Applies the changes so that they can be rolled back after a crash, and returns the error of each, if any.
 
         They are as durable as after ``sync``.
@@ -148,7 +148,7 @@ class StripLog:
         assert len({change.record.key for change in changes}) == len(changes), "a batch has one change for a shard"
         journal = self._journal
         if (half := len(changes) // 2) and not journal.takes_together(changes):
-            return self.write_strips(changes[:half]) + self.write_strips(changes[half:])
+            return self.write_coded(changes[:half]) + self.write_coded(changes[half:])
         self._flush_past(change.record.key for change in changes)
         redos = [change.staged is not None or self._redo(change) for change in changes]
         for change, redo in zip(changes, redos, strict=True):
@@ -156,7 +156,7 @@ class StripLog:
                 self._before_unjournaled(change.record.key)
             elif change.staged is not None and self._given.synced and change.record.key in self._dirty:
                 self._flush([change.record.key])  # the old content that is kept must survive a power loss
-        numbers = journal.add_strips(changes, redos)
+        numbers = journal.add_coded(changes, redos)
         freed = journal.freed()
         try:
             try:
@@ -171,7 +171,7 @@ class StripLog:
             redone = [redo and bool(number) for redo, number in zip(redos, numbers, strict=True)]
             results = [self._change(change, redo and logged) for change, redo in zip(changes, redone, strict=True)]
             finished = [
-                journal.finish_strip(change.record)
+                journal.finish_change(change.record)
                 for change, number, redo, result in zip(changes, numbers, redone, results, strict=True)
                 if number and not redo and result is None
             ]
@@ -183,18 +183,18 @@ class StripLog:
         finally:
             journal.applied(*numbers)
 
-    def ready_for(self, changes: Sequence[StripChange]) -> bool:
-        """Whether ``write_strips`` would return without waiting for a lock or a disk."""
+    def ready_for(self, changes: Sequence[CodedChange]) -> bool:
+        """Whether ``write_coded`` would return without waiting for a lock or a disk."""
         return False
 
     def _before_unjournaled(self, key: ShardKey) -> None:
         """Is called before a shard changes outside the journal, which must not replay older changes over it."""
 
-    def _redo(self, change: StripChange) -> bool:
+    def _redo(self, change: CodedChange) -> bool:
         """Whether the new bytes are journaled as well."""
         return True
 
-    def _change(self, change: StripChange, journaled: bool) -> StoreError | None:
+    def _change(self, change: CodedChange, journaled: bool) -> StoreError | None:
         key = change.record.key
         try:
             self._apply(change, durable=False)
@@ -206,7 +206,7 @@ class StripLog:
             return error
         return None
 
-    def _apply(self, change: StripChange, *, durable: bool) -> None:
+    def _apply(self, change: CodedChange, *, durable: bool) -> None:
         if change.staged is not None:
             self._checked.exchange(change.staged)
             if durable:
@@ -241,12 +241,12 @@ class StripLog:
                     if now[block] != old[block]:
                         self._checked.write(record.key, old[block], offset_bytes=offset + block.start, durable=False)
 
-    def _give_up(self, change: StripChange) -> None:
+    def _give_up(self, change: CodedChange) -> None:
         """Makes sure that a replay applies no part of a change that has failed."""
         key = change.record.key
         with suppress(StoreError):  # the earlier changes will not be replayed either
             self._checked.sync([key])
-        self._journal.drop_strip(key)
+        self._journal.drop_undo(key)
         self._journal.add(JournalKind.FORGET, key)
         if change.staged is not None:
             self._checked.unstage(change.staged)
@@ -256,19 +256,19 @@ class StripLog:
         self._journal.meet_primary(primary, low_water)
         self._journal.commit()
 
-    def keep_strip(self, oid: int, number: int) -> None:
+    def keep_change(self, oid: int, number: int) -> None:
         """Records durably that this change will not be rolled back."""
-        self._journal.keep_strip(oid, number)
+        self._journal.keep_change(oid, number)
         self._journal.commit()
 
-    def doubt_strip(self, record: Record) -> None:
+    def doubt_change(self, record: Record) -> None:
         """Records durably that a rollback of the shard has begun."""
-        self._journal.doubt_strip(record)
+        self._journal.doubt_change(record)
         self._journal.commit()
 
-    def drop_strip(self, key: ShardKey) -> None:
+    def drop_undo(self, key: ShardKey) -> None:
         """Records durably that the last change of the shard has been rolled back, or a start would repeat that."""
-        self._journal.drop_strip(key)
+        self._journal.drop_undo(key)
         self._journal.commit()
 
 

@@ -46,7 +46,7 @@ from sheepdog.toolkit.volume_info import encode_name, info_of
 logger = logging.getLogger(__name__)
 
 INLINE_BYTES = 256 << 10  # larger requests use a worker thread; this much takes about as long as the thread switch
-LOOKS_MAX = 32  # volumes whose headers a listing reads at once
+HEADER_READS_MAX = 32  # volumes whose headers a listing reads at once
 EDGE = BLOCK_BYTES - 1
 
 ZeroIt: TypeAlias = Callable[[int, int, Done], None]  # discard or write_zeroes of the underlying volume
@@ -81,7 +81,7 @@ class DecryptedVolumes:
         seen: dict[tuple[int, int], Header | None] = {}
         rest = iter(vdis)
 
-        async def look() -> None:
+        async def read_headers() -> None:
             for vdi in rest:  # all tasks share this iterator
                 key = vdi.vid, vdi.header.create_time
                 if key in self._seen:
@@ -93,8 +93,8 @@ class DecryptedVolumes:
                     logger.debug("cannot read the start of vid=%x: %s", vdi.vid, error)
 
         async with anyio.create_task_group() as tasks:
-            for _ in range(min(LOOKS_MAX, len(vdis))):
-                tasks.start_soon(look)
+            for _ in range(min(HEADER_READS_MAX, len(vdis))):
+                tasks.start_soon(read_headers)
         self._seen = seen
 
         def info(vdi: ListedVdi) -> VolumeInfo:
@@ -114,7 +114,7 @@ class DecryptedVolumes:
         """
         return await self.read_luks(await read_header(self._io, vid))
 
-    async def settle(self, vid: int) -> bool:
+    async def record_encryption(self, vid: int) -> bool:
         """Returns whether the working volume is encrypted, and records that in its inode before a client may write.
 
         :raises SheepdogError: it cannot be read, or its LUKS2 header is invalid.

@@ -571,7 +571,7 @@ class Window(Waiting):
                 self._parts = None
                 break
             if part is PAUSE:
-                self.device.spawn(self._go_on)
+                self.device.spawn(self._continue)
                 return
             self._inflight += 1
             self.start_part(*part, self._one)
@@ -579,7 +579,7 @@ class Window(Waiting):
         if self._parts is None and not self._inflight:
             self.done(self._error, None)
 
-    async def _go_on(self) -> None:
+    async def _continue(self) -> None:
         if self.device.ended is not None or not self.client.open:
             self._error = self._error or self.device.ended or client_gone()
         self._pump()

@@ -20,7 +20,7 @@ _DIGEST_OF = Struct("<QQ")
 _DIGEST_BYTES = 20
 # Two changes within one tick of the kernel's clock can have the same modification time. So a digest is cached only if
 # more than a tick has passed since the last change.
-_SETTLED_NS = 100_000_000
+_UNCHANGED_NS = 100_000_000
 
 
 def digest_file(path: str, *, cache: bool) -> bytes:
@@ -73,5 +73,5 @@ def _remember_digest(fd: int, digest: bytes, of: bytes, mtime_ns: int) -> None:
     with suppress(OSError):  # a disk without room for attributes costs time, not correctness
         os.setxattr(fd, DIGEST_ATTRIBUTE, digest)
         after = os.fstat(fd)  # its ctime is now, by the file system's own clock
-        if of == _DIGEST_OF.pack(after.st_mtime_ns, after.st_size) and after.st_ctime_ns - mtime_ns > _SETTLED_NS:
+        if of == _DIGEST_OF.pack(after.st_mtime_ns, after.st_size) and after.st_ctime_ns - mtime_ns > _UNCHANGED_NS:
             os.setxattr(fd, DIGEST_OF_ATTRIBUTE, of)

@@ -1,8 +1,8 @@
 """Files that stay open between requests, because opening and closing is a sixth of the cost of a small request.
 
 Each transfer first checks that the path still leads to the open file (``native/open_files.c``), so a replaced file or a
-moved disk needs no invalidation. A *ticket* is an open file with the identity for that check. Without the C extension,
-no handle has a ticket.
+moved disk needs no invalidation. The class ``Ticket`` is an open file with the identity for that check. Without the C
+extension, no handle refers to a file.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ import os
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-__all__ = ["CLOSED", "IN_C", "Handle", "Look", "OpenFiles", "native", "new_look", "new_ticket"]
+__all__ = ["CLOSED", "IN_C", "Handle", "OpenFiles", "PathCache", "native", "new_path_cache", "new_ticket"]
 
 try:
     import sheepdog.toolkit._open_files as native
 except ImportError:  # there was no compiler, or the sources were copied from another kind of machine
-    native = None  # type: ignore[assignment]  # used only with a ticket, and there is none then
+    native = None  # type: ignore[assignment]  # used only with the file of a handle, and none has one then
 
 IN_C: Final = native is not None
 SMALL_READ_BYTES_MAX: Final = 128 << 10  # after a read of up to this size, the file stays open
-LOOK_BYTES: Final = 384  # has space for a directory's path; with a longer one, each file is checked separately
+PATH_CACHE_BYTES: Final = 384  # has space for a directory's path; with a longer one, each file is checked separately
 
-Look: TypeAlias = bytearray
+PathCache: TypeAlias = bytearray
 
 
-def new_look() -> Look:
+def new_path_cache() -> PathCache:
     """A cache with which writes share one check of their directory.
 
     It is only for writes on one thread that were all requested before this call.
     """
-    return bytearray(LOOK_BYTES)
+    return bytearray(PATH_CACHE_BYTES)
 
 
 class Ticket(bytearray):
@@ -75,7 +75,7 @@ class OpenFiles:
     def keep(self, path: str, fd: int, *, transfers: bool = True) -> None:
         """Takes over ``fd``. If the table already has a file for the path, it keeps that one and closes ``fd``.
 
-        :param transfers: give its handle a ticket, if possible.
+        :param transfers: its handle refers to the file, if ``native`` can make transfers with it.
         """
         if path in self._open:
             os.close(fd)

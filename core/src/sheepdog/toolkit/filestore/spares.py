@@ -255,10 +255,10 @@ class Spares:
             self._staged.pop((staged.key, staged.new), None)
             self._kept[staged.key, staged.old] = spare
 
-    def put_back(self, key: ShardKey, old: int, path: str, settle: Callable[[], None]) -> bool:
+    def put_back(self, key: ShardKey, old: int, path: str, sync_names: Callable[[], None]) -> bool:
         """Rolls the file at ``path`` back to the kept content. Returns False if that is no longer kept.
 
-        ``settle`` makes the names durable, if that is requested. The replaced content is not needed afterwards.
+        ``sync_names`` makes the names durable, if that is requested. The replaced content is not needed afterwards.
         """
         if io.file_id(os.stat(path)) == old:
             return True
@@ -269,7 +269,7 @@ class Spares:
         _exchange(spare.path, path)
         with self._lock:
             self._kept.pop((key, old), None)
-        settle()
+        sync_names()
         self._set_free([spare])
         return True
 

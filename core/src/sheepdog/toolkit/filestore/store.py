@@ -299,12 +299,12 @@ class FileStore(DirectFiles):
             return result
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
-        def settle() -> None:
+        def sync_names() -> None:
             self._renamed.note((key,))
             if durable:
                 self._renamed.flush({key: self._exchanged_in(key)})
 
-        return self._exchange(key, lambda path: self._spares.put_back(key, old, path, settle))
+        return self._exchange(key, lambda path: self._spares.put_back(key, old, path, sync_names))
 
     def release(self, versions: Iterable[tuple[ShardKey, int]] | None = None) -> None:
         self._spares.release(versions)
@@ -582,7 +582,7 @@ class FileStore(DirectFiles):
         # Hold the lock until the use has ended. If the right disk is full, the file is used where it is, and no other
         # thread may move it during a write.
         with self._names:
-            path, disk = self._settle(key)
+            path, disk = self._relocate(key)
             try:
                 return use(path)
             except FileNotFoundError:
@@ -590,7 +590,7 @@ class FileStore(DirectFiles):
             except OSError as error:
                 raise disk.trouble(error, file_name(key)) from error
 
-    def _settle(self, key: ShardKey) -> tuple[str, Disk]:
+    def _relocate(self, key: ShardKey) -> tuple[str, Disk]:
         """Tries to move the live file to the right disk, and returns its path and disk."""
         paths = self._paths
         home, *others = paths.disks_for(key)

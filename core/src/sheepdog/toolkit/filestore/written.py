@@ -83,8 +83,8 @@ class Written(OpenFiles):
         try:
             # A thread that flushed the same file concurrently could miss the failure.
             with self._locks[hash(path) % _LOCKS]:
-                ticket = self.drop(path)
-                fd = os.open(path, os.O_RDONLY) if ticket is None else ticket.fd
+                file = self.drop(path)
+                fd = os.open(path, os.O_RDONLY) if file is None else file.fd
                 try:
                     os.stat(path)  # it may have vanished with its directory
                     os.fdatasync(fd)
@@ -98,9 +98,9 @@ class Written(OpenFiles):
                         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
                     raise disk.lose(error, what) from error
                 finally:
-                    if ticket is None:
+                    if file is None:
                         os.close(fd)
-                    del ticket  # a traceback that is kept must not hold the file open
+                    del file  # a traceback that is kept must not hold the file open
                 disk.refuse_if_lost()
         except FileNotFoundError:
             return False

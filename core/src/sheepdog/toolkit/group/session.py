@@ -176,9 +176,9 @@ class GroupSession(ClusterSession):
             await self._verdict()
             if self._joined:
                 return
-            holder = self.state.named(self.me)
-            if holder is not None:
-                await self.append(GroupState.leave_record(holder.session))
+            former = self.state.named(self.me)
+            if former is not None:
+                await self.append(GroupState.leave_record(former.session))
 
     async def _verdict(self) -> None:
         """Waits until this node's join record has been read from the log, and was accepted or ignored."""

@@ -81,11 +81,11 @@ def _print(found: Findings, *, read: bool, removed: bool) -> None:
         )
     elif found.damaged:
         complain("New backups may reuse the damaged data until you run the check with --remove-damaged.")
-    looked = "" if read else "; use --read-all to verify the data too"
+    advice = "" if read else "; use --read-all to verify the data too"
     state = "damaged" if found.damaged or found.unreadable else "intact"
     sys.stdout.write(
         f"{plural(found.backups, 'backup')} of {format_size(found.stored_bytes)} in {plural(found.pieces, 'chunk')}: "
-        f"{state}{looked}\n"
+        f"{state}{advice}\n"
     )
 
 

@@ -71,7 +71,7 @@ def run(
         bool, Option("--read-all", help="also read unchanged data, and store any chunks that the repository lacks")
     ] = False,
     with_snapshots: Annotated[bool, Option("--snapshots", help="also back up the snapshots of each volume")] = False,
-    anew: Annotated[
+    is_new: Annotated[
         bool,
         Option(
             "--new-repository", help="create a new repository at an empty location that held this cluster's backups"
@@ -85,7 +85,7 @@ def run(
     with failing(), closing(VolumeStates(session.address, connect=session.connect)) as states:
         states.reach()
         listed, unread = states.listed()
-        vault = _open(Repository(location, endpoint, passphrase_file), states, listed, anew=anew)
+        vault = _open(Repository(location, endpoint, passphrase_file), states, listed, is_new=is_new)
         states.remove_orphans(listed)
         names, code = _chosen(volumes or (), label, states, listed, unread)
         if not names:
@@ -108,7 +108,7 @@ def run(
         raise Quit(code)
 
 
-def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeState], *, anew: bool) -> Vault:
+def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeState], *, is_new: bool) -> Vault:
     """The repository. The cluster remembers where it has had one, so that an empty mount point does not become one."""
     text = repository.location
     location = f"{repository.endpoint or ''} {text.rstrip('/')}" if "://" in text else os.path.abspath(text)
@@ -117,10 +117,10 @@ def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeS
         f"{text} had backups of this cluster, and has none now. If its file system is not mounted, mount it. "
         f"To begin a new repository there, add --new-repository"
     )
-    vault = open_backups(repository, create=anew or not before, absent=absent)
+    vault = open_backups(repository, create=is_new or not before, absent=absent)
     if vault.identity != before:
         record_repository(states, location, vault.identity)
-        for state in listed if anew and before else ():
+        for state in listed if is_new and before else ():
             if state.tag.startswith(f"backup.{before}."):
                 with suppress(RequestError):  # a client has it open; it is removed with its volume
                     states.remove(state.name, state.tag)

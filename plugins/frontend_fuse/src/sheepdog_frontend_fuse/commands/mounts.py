@@ -30,16 +30,16 @@ def state(place: str) -> str:
     """``alive``, ``dead`` if the process behind the mount has ended, or ``silent`` if it does not answer."""
     found = ["silent"]
 
-    def look() -> None:
+    def probe() -> None:
         try:
             os.stat(place)
             found[0] = "alive"
         except OSError as error:
             found[0] = "dead" if error.errno in (errno.ENOTCONN, errno.ECONNABORTED) else "alive"
 
-    looking = threading.Thread(target=look, daemon=True)  # the stat may hang
-    looking.start()
-    looking.join(ANSWER_S)
+    probing = threading.Thread(target=probe, daemon=True)  # the stat may hang
+    probing.start()
+    probing.join(ANSWER_S)
     return found[0]
 
 

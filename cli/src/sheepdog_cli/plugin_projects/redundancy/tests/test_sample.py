@@ -7,7 +7,7 @@ from sheepdog_redundancy_sample import sheepdog_redundancy
 
 
 class TestRedundancy(RedundancyKit):
-    cases = ((0x11, 3), (0x21, 5), (0x81, 17))  # (policy byte, strips) of 2:1, 4:1 and 16:1
+    cases = ((0x11, 3), (0x21, 5), (0x81, 17))  # (policy byte, shards) of 2:1, 4:1 and 16:1
     forbidden = ((0x11, 4),)
 
     @pytest.fixture
@@ -16,7 +16,7 @@ class TestRedundancy(RedundancyKit):
 
 
 def test_with_real_sheep(sheep_cluster):
-    """What was written is read without one of the strips."""
+    """The data stays readable after the loss of one shard."""
     cluster = sheep_cluster(3, redundancy="2:1")
     cluster.format("--redundancy", "sample")
     cluster.dog("vdi", "create", "disk", "8M")

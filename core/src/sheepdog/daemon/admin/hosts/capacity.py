@@ -27,7 +27,7 @@ from sheepdog.model.capacity import FULL, Balance, Capacity, NodeCapacity, balan
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.model.plural import plural
-from sheepdog.model.policy import data_strips, redundancy_text
+from sheepdog.model.policy import data_shards, redundancy_text
 from sheepdog.model.ring import Ring, auto_vnodes
 from sheepdog.model.survey import Survey, node_names
 from sheepdog.toolkit.refusals import unsafe
@@ -84,7 +84,7 @@ class ClusterCapacity:
         spread = await self._executor.run(lambda: shares(ring, state.copies))
         spread = {node: share for node, share in spread.items() if node in space}
         # The first node that is full stops the writes, however much room the others have.
-        stretch = min(state.copies, ring.zones) / (data_strips(state.copy_policy) if state.copy_policy else 1)
+        stretch = min(state.copies, ring.zones) / (data_shards(state.copy_policy) if state.copy_policy else 1)
         usable = min((space[node].size / share for node, share in spread.items()), default=0) / (stretch or 1)
         free = min(((space[node].size - space[node].used) / share for node, share in spread.items()), default=0)
         headers = (listed.header for listed in volumes or () if survey.disk_class in ("", state.class_of(listed.vid)))

@@ -28,7 +28,7 @@ from sheepdog.model.features import Feature
 from sheepdog.model.jobs import BY_OPERATOR, REPLACED
 from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.settings import REMOVED
 from sheepdog.model.survey import Survey
 from sheepdog.model.vdi_state import VdiState
@@ -285,5 +285,5 @@ def _stored_bytes(family: list[VdiState], figures: Mapping[int, Sizes]) -> float
     size = sum(space.exclusive for space in spaces)
     if not any(known.parent_vid and not known.anchor for known in family):  # else the data may be another volume's
         size = max([size, *(space.real for space in spaces)])
-    stretch: float = min(one.copies / (data_strips(one.copy_policy) if one.copy_policy else 1) for one in family)
+    stretch: float = min(one.copies / (data_shards(one.copy_policy) if one.copy_policy else 1) for one in family)
     return size * stretch

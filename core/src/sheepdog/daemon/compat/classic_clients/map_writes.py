@@ -96,8 +96,8 @@ class ClassicMaps(MapLeaseListener):
         self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the lease was released
         self._rights.listeners[Party.CLASSIC_CLIENTS] = self
 
-    def change(self, oid: int, offset: int, data: Buffer, go_on: Callable[[Answer], None], answer: Answer) -> None:
-        """Calls ``go_on(answer)``, which writes ``data`` into the map of ``oid``, once this sheep has the map lease."""
+    def change(self, oid: int, offset: int, data: Buffer, proceed: Callable[[Answer], None], answer: Answer) -> None:
+        """Calls ``proceed(answer)``, which writes ``data`` to the map of ``oid``, once this node has the lease."""
         if self._vdis().is_retiring(vid_of(oid)):
             answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
             return
@@ -112,8 +112,8 @@ class ClassicMaps(MapLeaseListener):
             answer(Result.READONLY, None)  # the new working volume lacks the object that the client created
             return
         if self._vdis().placing.origins_of(vid):
-            go_on = partial(self._unless_overlaid, vid, indexes, data, go_on)
-        self._begin(vid, partial(self._change, vid, indexes, snapshot, go_on, answer), more=False)
+            proceed = partial(self._unless_overlaid, vid, indexes, data, proceed)
+        self._begin(vid, partial(self._change, vid, indexes, snapshot, proceed, answer), more=False)
 
     def _unnamed(self, vid: int, indexes: range) -> bool:
         """Whether a client has created one of these objects, and not named it in the map yet."""
@@ -126,9 +126,9 @@ class ClassicMaps(MapLeaseListener):
         return [index for index in indexes if (vid, index) in self._torn] if self._torn else []
 
     def _unless_overlaid(
-        self, vid: int, indexes: range, data: Buffer, go_on: Callable[[Answer], None], answer: Answer
+        self, vid: int, indexes: range, data: Buffer, proceed: Callable[[Answer], None], answer: Answer
     ) -> None:
-        """``go_on(answer)``, unless a late entry in ``data`` would replace an overlay."""
+        """``proceed(answer)``, unless a late entry in ``data`` would replace an overlay."""
         new = memoryview(data)[: len(indexes) * MAP_ENTRY_BYTES].cast("I")
         late = [at for index in self._torn_among(vid, indexes) if new[at := index - indexes.start] == vid]
 
@@ -136,15 +136,15 @@ class ClassicMaps(MapLeaseListener):
             if result or any(is_overlay_of(vid, memoryview(entries).cast("I")[at]) for at in late):
                 answer(result or Result.EIO, None)
             else:
-                go_on(answer)
+                proceed(answer)
 
         if late:
             self._io.submit_read(inode_oid(vid), map_offset(indexes.start), new.nbytes, was_read)
         else:
-            go_on(answer)
+            proceed(answer)
 
     def _change(
-        self, vid: int, indexes: range, snapshot: bool, go_on: Callable[[Answer], None], answer: Answer
+        self, vid: int, indexes: range, snapshot: bool, proceed: Callable[[Answer], None], answer: Answer
     ) -> None:
         """:param snapshot: the volume was one already when the request came."""
 
@@ -168,7 +168,7 @@ class ClassicMaps(MapLeaseListener):
         if not snapshot and self._vdis().readonly(vid):
             done(Result.READONLY, None)  # the snapshot was taken while the write waited for the lease
         else:
-            go_on(done)
+            proceed(done)
 
     def _check(self, vid: int, torn: list[int], ended: Answer) -> None:
         """Clears those of the entries just written whose object no longer exists."""
@@ -178,7 +178,7 @@ class ClassicMaps(MapLeaseListener):
         index = torn.pop()
         self._torn.pop((vid, index), None)
 
-        def looked(result: int, _: Any) -> None:  # Any: as in Answer
+        def probed(result: int, _: Any) -> None:  # Any: as in Answer
             if result == Result.NO_OBJ:
                 self._io.submit_write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES), cleared)
             else:
@@ -190,7 +190,7 @@ class ClassicMaps(MapLeaseListener):
             else:
                 self._check(vid, torn, ended)
 
-        self._io.submit_read(data_oid(vid, index), 0, 1, looked)
+        self._io.submit_read(data_oid(vid, index), 0, 1, probed)
 
     def create(self, oid: int, cow_oid: int, create: Create, write: Callable[[Answer], None], answer: Answer) -> None:
         """``create(cow_oid, answer)`` makes the data object, or ``write(answer)`` if the volume has it already."""
@@ -254,15 +254,15 @@ class ClassicMaps(MapLeaseListener):
 
     # ---- the lease
 
-    def _begin(self, vid: int, go_on: Callable[[], None], *, more: bool) -> None:
+    def _begin(self, vid: int, proceed: Callable[[], None], *, more: bool) -> None:
         """:param more: another request will follow, so it does not start while another party waits for the lease."""
         use = self._uses.get(vid) or self._use(vid)
         if use.right and use.right == self._right(vid) and not (more and use.wanted):
             use.inflight += 1
             use.used = self._clock.monotonic()
-            go_on()
+            proceed()
         else:
-            use.waiting.append(go_on)
+            use.waiting.append(proceed)
 
     def _ended(self, vid: int) -> None:
         use = self._uses.get(vid)
@@ -301,8 +301,8 @@ class ClassicMaps(MapLeaseListener):
             waiting, use.waiting = use.waiting, []
             use.inflight += len(waiting)
             with self._batcher:
-                for go_on in waiting:
-                    go_on()
+                for proceed in waiting:
+                    proceed()
             while use.inflight or (use.right and use.right == self._right(vid) and not self._over(use)):
                 await anyio.sleep(POLL_S)
             use.right, use.wanted = 0, False

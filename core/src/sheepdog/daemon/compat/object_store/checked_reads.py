@@ -94,10 +94,10 @@ class CheckedReads:
         length = len(buffer)
         if not (offset_bytes | length) & INSIDE and length <= SMALL_READ_BYTES_MAX and state.sums is not None:
             # The fast path for the most common reads of guests.
-            ticket = state.reading.ticket
+            file = state.reading.ticket
             count: int | None = length
-            if ticket is None or not (cached := native.read_cached(ticket, buffer, offset_bytes)):
-                if ticket is not None and cached is None:
+            if file is None or not (cached := native.read_cached(file, buffer, offset_bytes)):
+                if file is not None and cached is None:
                     return None
                 count = self.engine.try_read_into(key, buffer, offset_bytes=offset_bytes)
                 state.reading = self._open_file(key, writing=False)
@@ -123,9 +123,9 @@ class CheckedReads:
         """After ``try_read_into`` gave ``None``: the open file and offset that it may have missed in the cache."""
         if key not in self._states:
             return None
-        ticket = self._open_file(key, writing=False).ticket
-        if ticket is not None:
-            return ticket, offset
+        file = self._open_file(key, writing=False).ticket
+        if file is not None:
+            return file, offset
         return None if self._direct is None else self._direct.place_of(key, offset, length)
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:

@@ -43,7 +43,13 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of, version_named
+from sheepdog.daemon.compat.object_store.checksum_names import (
+    FORMER_STALE_DIRECTORY,
+    STALE_DIRECTORY,
+    FormerNames,
+    name_of,
+    version_named,
+)
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
@@ -113,7 +119,7 @@ class ChecksumFiles:
         self.was_removed = not os.path.lexists(self._root)
         """The directory did not exist. An operator removes it to make the node trust whatever is on its disks."""
         try:
-            os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
+            os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
         self.generation = 0
@@ -215,7 +221,7 @@ class ChecksumFiles:
             path = os.path.join(self._root, name)
             if os.path.isdir(path):
                 shutil.rmtree(path, ignore_errors=True)
-        os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
+        os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
 
     # ---- one shard
 
@@ -325,7 +331,7 @@ class ChecksumFiles:
 
     def drop_stale(self) -> None:
         """Removes the files of all stale versions."""
-        for directory in (os.path.join(self._root, ASIDE), os.path.join(self._root, FORMER_ASIDE)):
+        for directory in (os.path.join(self._root, STALE_DIRECTORY), os.path.join(self._root, FORMER_STALE_DIRECTORY)):
             with suppress(OSError):
                 for name in os.listdir(directory):
                     remove_path(os.path.join(directory, name))
@@ -349,7 +355,7 @@ class ChecksumFiles:
             self.flush()
             self.in_use = False
             with suppress(OSError):
-                for name in set(os.listdir(self._root)) - {ASIDE}:
+                for name in set(os.listdir(self._root)) - {STALE_DIRECTORY}:
                     with suppress(OSError):
                         os.rmdir(os.path.join(self._root, name))
 

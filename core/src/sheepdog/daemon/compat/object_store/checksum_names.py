@@ -14,20 +14,22 @@ import re
 
 from sheepdog.contracts.store import ShardKey
 
-ASIDE = "set-aside"  # the directory for stale versions
-FORMER_ASIDE = "stale"
+STALE_DIRECTORY = "set-aside"  # the directory for stale versions
+FORMER_STALE_DIRECTORY = "stale"
 SUFFIX = ".sums"
 
 _LETTERS = str.maketrans("0123456789abcdef", "ghijklmnopqrstuv")
 _DIGITS = {letter: digit for digit, letter in _LETTERS.items()}
 _NAME = re.compile(r"([0-9a-f]{16})(?:_([0-9]{1,3}))?(?:\.([0-9]{1,10}))?")
-_FORMER_DIRECTORIES = frozenset({FORMER_ASIDE, *(f"{low:02x}" for low in range(256))})
+_FORMER_DIRECTORIES = frozenset({FORMER_STALE_DIRECTORY, *(f"{low:02x}" for low in range(256))})
 
 
 def name_of(key: ShardKey, epoch: int | None) -> str:
     """The path in ``sums/`` of the file for the live shard, or for the stale version of ``epoch``."""
     directory, name = _digits(key, epoch)
-    return f"{ASIDE if epoch is not None else directory.translate(_LETTERS)}/{name.translate(_LETTERS)}{SUFFIX}"
+    return (
+        f"{STALE_DIRECTORY if epoch is not None else directory.translate(_LETTERS)}/{name.translate(_LETTERS)}{SUFFIX}"
+    )
 
 
 def version_named(name: str) -> tuple[ShardKey, int | None] | None:
@@ -66,4 +68,4 @@ class FormerNames:
 def _digits(key: ShardKey, epoch: int | None) -> tuple[str, str]:
     """Directory and name, as 0.1.0 spelled them."""
     name = f"{key[0]:016x}" if key[1] < 0 else f"{key[0]:016x}_{key[1]}"
-    return (f"{key[0] & 0xFF:02x}", name) if epoch is None else (FORMER_ASIDE, f"{name}.{epoch}")
+    return (f"{key[0] & 0xFF:02x}", name) if epoch is None else (FORMER_STALE_DIRECTORY, f"{name}.{epoch}")

@@ -46,7 +46,7 @@ from sheepdog.daemon.storage.block_sums import (
     touched_blocks,
 )
 from sheepdog.errors import ObjectNotFound, StoreDeviceError, StoreError
-from sheepdog.toolkit.filestore.open_files import Look, native
+from sheepdog.toolkit.filestore.open_files import PathCache, native
 
 _NOTHING = memoryview(b"")
 REPLACED_MAX = 1024  # exchanges whose rollback restores the checksums too; 1 KiB for each MiB of a shard
@@ -111,7 +111,7 @@ class Checksums(CheckedReads):
         state = self._states.get(key)
         if state is None:
             state = self._table.load(key)
-        state.begin_change()  # before the look at ``period``: see ``SumTable._stop_changes``
+        state.begin_change()  # before ``period`` is read: see ``SumTable._stop_changes``
         try:
             period, now = state.period, self._table.period
             if period is not now:
@@ -146,28 +146,28 @@ class Checksums(CheckedReads):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
         return True
 
-    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, path_cache: PathCache | None = None) -> bool:
         """The fast path of ``try_write``, for whole blocks of a shard that has changed recently."""
         state = self._states.get(key)
         length = len(data)
         if state is None or state.saved or (length | offset) & INSIDE or offset + length > state.size:
             return False
-        state.begin_change()  # before the look at ``period``: see ``SumTable._stop_changes``
+        state.begin_change()  # before ``period`` is read: see ``SumTable._stop_changes``
         try:
             sums = state.sums
             if sums is None or state.period is not self._table.period:
                 return False
             handle = state.writing
-            ticket = handle.ticket
+            file = handle.ticket
             one = length == BLOCK_BYTES
             new = (xxh3_64_intdigest(data) & MASK or 1) if one else 0
             several = None if one else sums_of(memoryview(data))
             try:
-                if ticket is None:
+                if file is None:
                     if not self.engine.try_write(key, data, offset_bytes=offset):
                         return False
                     state.writing = self._open_file(key, writing=True)
-                elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
+                elif not native.write_cached(file, data, offset, path_cache) or handle.ticket is None:
                     self.engine.write(key, data, offset_bytes=offset, durable=False)  # which reports any error
             except BaseException:
                 self._failed(state, offset, length)
@@ -323,13 +323,13 @@ class Checksums(CheckedReads):
     ) -> None:
         how = {"offset_bytes": offset_bytes, "size_bytes": size_bytes}
         make = partial(self.engine.create, key, data, **how, sparse=sparse, durable=durable)
-        self._make_anew(key, size_bytes, durable, make, lambda: sums_of_new(memoryview(data), offset_bytes, size_bytes))
+        self._recreate(key, size_bytes, durable, make, lambda: sums_of_new(memoryview(data), offset_bytes, size_bytes))
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self.engine.receive(key, size_bytes, sparse=sparse)
-        return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
+        return SummedIncoming(inner, size_bytes, self._table.load, partial(self._recreate, key, size_bytes))
 
-    def _make_anew(
+    def _recreate(
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]
     ) -> None:
         """Runs ``make()``, which replaces the shard with one of ``size`` bytes that has these sums."""

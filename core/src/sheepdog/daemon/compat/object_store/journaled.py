@@ -7,13 +7,13 @@ from functools import partial
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ShardKey
-from sheepdog.daemon.storage.write_log import StripLog, WrappedIncoming
+from sheepdog.daemon.storage.write_log import CodedLog, WrappedIncoming
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 
 PENDING_MAX = 1024  # uncommitted entries for which no request waits
 
 
-class JournaledWrites(StripLog):
+class JournaledWrites(CodedLog):
     """Makes every change durable by an entry in the journal."""
 
     def _make_durable(self, number: int, key: ShardKey) -> None:
@@ -34,7 +34,7 @@ class JournaledWrites(StripLog):
     ) -> None:
         checked, journal = self._checked, self._journal
         number = 0
-        journal.drop_strip(key)
+        journal.drop_undo(key)
         if entry_bytes(len(data)) <= journal.entry_bytes_max:
             number = journal.add(
                 JournalKind.STORE, key, data, offset=offset_bytes, create=True, size_bytes=size_bytes, applying=True
@@ -65,7 +65,7 @@ class JournaledWrites(StripLog):
 
     def _received(self, key: ShardKey, incoming: Incoming, *, durable: bool) -> None:
         """Flushes a shard that has arrived in chunks instead of logging it, and cancels its older entries."""
-        self._journal.drop_strip(key)
+        self._journal.drop_undo(key)
         try:
             with self.making((key,)):
                 incoming.finish(durable=True)
@@ -83,8 +83,8 @@ class JournaledWrites(StripLog):
             self._leave(key)
             return
         # The caller may reuse its buffer, so the journal needs a copy unless this call waits for the entry.
-        lent = data if durable else bytes(data)
-        number = self._journal.add(JournalKind.STORE, key, lent, offset=offset_bytes)
+        logged = data if durable else bytes(data)
+        number = self._journal.add(JournalKind.STORE, key, logged, offset=offset_bytes)
         if durable:
             self._make_durable(number, key)
 
@@ -110,13 +110,13 @@ class JournaledWrites(StripLog):
 
     def remove(self, key: ShardKey) -> None:
         self._checked.remove(key)
-        self._journal.drop_strip(key)
+        self._journal.drop_undo(key)
         self._journal.add(JournalKind.REMOVE, key)
 
     def remove_many(self, keys: Sequence[ShardKey]) -> None:
         self._checked.remove_many(keys)
         for key in keys:
-            self._journal.drop_strip(key)
+            self._journal.drop_undo(key)
             self._journal.add(JournalKind.REMOVE, key)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:

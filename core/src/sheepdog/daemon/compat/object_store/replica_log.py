@@ -51,7 +51,7 @@ class SmallWrites(UndoLog):
         if durable:
             self.sync((key,))
 
-    def _make_anew(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
+    def _recreate(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
         with self.making((key,)):
             # The commit of another shard can make a thin one durable at any moment.
             if key.index != REPLICA or self._commits is not None:

@@ -18,7 +18,7 @@ from sheepdog.daemon.objects.striped_undo import Resolve, UndoState
 from sheepdog.daemon.recovery.offline.ages import Ages, Source
 from sheepdog.daemon.recovery.offline.choice import Choice, Held
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.strip_memory import Record
+from sheepdog.daemon.storage.undo_memory import Record
 from sheepdog.model.node import NodeId
 
 
@@ -42,11 +42,11 @@ class _Directories:
         self.decided: dict[Source, tuple[int, bool]] = {}
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
-        done(0, striped_undo.state_in(self._sources[node].node.strips, oid, number))
+        done(0, striped_undo.state_in(self._sources[node].node.undo, oid, number))
 
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
         source = self._sources[node]
-        self.decided[source] = striped_undo.decision_for(source.node.strips.records.get(oid), number, stays)
+        self.decided[source] = striped_undo.decision_for(source.node.undo.records.get(oid), number, stays)
         done(0)
 
 
@@ -69,7 +69,7 @@ def resolve(ages: Ages, oid: int, choice: Choice, need: int) -> Stripe:
     Resolve(directories, oid, need, lambda _: None).start(list(members))
     undone = {source for source, (_, stays) in directories.decided.items() if not stays}
     shards = [after for held in newest if (after := _rolled_back(held, oid) if held.source in undone else held)]
-    kept = {one.source: None if one.source in undone else one.source.node.strips.records.get(oid) for one in shards}
+    kept = {one.source: None if one.source in undone else one.source.node.undo.records.get(oid) for one in shards}
     fits = all(source.id is not None and (record is None or record.whole) for source, record in kept.items())
     if marked and not all(map(_has_shut_down, kept)):
         fits = fits and all(map(_remembers, kept)) and _same_write(oid, shards, kept)
@@ -78,7 +78,7 @@ def resolve(ages: Ages, oid: int, choice: Choice, need: int) -> Stripe:
 
 def _rolled_back(held: Held, oid: int) -> Held | None:
     """The version before its last write; ``None`` if that content is gone."""
-    record = held.source.node.strips.records.get(oid)
+    record = held.source.node.undo.records.get(oid)
     if record is None or record.key != held.key:
         return held
     overlay = held.source.node.store.part(held.key)
@@ -95,16 +95,16 @@ def _has_shut_down(source: Source) -> bool:
 
 def _remembers(source: Source) -> bool:
     """Whether its undo records cover the time up to its end. A node drops them when it stops cleanly."""
-    return source.node.has_crashed and source.node.logs_intact and bool(source.node.strips.marks)
+    return source.node.has_crashed and source.node.logs_intact and bool(source.node.undo.marks)
 
 
 def _same_write(oid: int, shards: Sequence[Held], kept: dict[Source, Record | None]) -> bool:
     """Whether each directory shows that it has the last write of every other one."""
-    numbers = {one: record.number if record else one.node.strips.kept.get(oid) for one, record in kept.items()}
+    numbers = {one: record.number if record else one.node.undo.kept.get(oid) for one, record in kept.items()}
     for ours, theirs in permutations(shards, 2):
         number, record = numbers[theirs.source], kept[theirs.source]
         if number is None or number == numbers[ours.source] or (record is not None and record.epoch < ours.last):
             continue
-        if not ours.source.node.strips.complete(oid, number):
+        if not ours.source.node.undo.complete(oid, number):
             return False
     return True

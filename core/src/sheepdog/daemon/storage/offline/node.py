@@ -80,7 +80,7 @@ class StoppedNode:
         if self.logs_intact:
             self._replay_logs(journals)
         self.versions = self.store.versions
-        self.strips = self._left.strips
+        self.undo = self._left.undo
         """The undo records of its erasure-coded shards."""
 
     @property

@@ -1,13 +1,13 @@
 """Cluster driver for the sheep of one host, which share a directory: ``sheep -c sample:DIRECTORY``.
 
 The directory is the log of the cluster: record 7 is the file ``7``. A record gets the next number by a hard link, which
-fails where somebody was faster; so everybody reads the same records in the same order. What they mean is known to
-``GroupState``, and most of a session is in ``ServiceSession``.
+fails if another member was faster. All members therefore read the same records in the same order. ``GroupState``
+interprets the records, and ``ServiceSession`` implements most of a session.
 
-Each member has a file besides that it touches again and again, its pulse. When that stands still for ``SESSION_S``, the
-others write into the log that the member is dead; it must have noticed by itself before.
+Each member also touches a file of its own as a heartbeat. If that stops for ``SESSION_S``, the others write to the log
+that the member is dead. The member itself must notice the loss of its session before that.
 
-Limits: nobody removes old records. Choose a directory below ``/dev/shm``, which is empty after each start of the host.
+Limits: old records are never removed. Choose a directory below ``/dev/shm``, which is empty after each reboot.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class DirectorySession(ServiceSession):
             number = self._count + 1
             while not self._link(file.name, number):
                 number += 1
-        if not self.alive():  # else nobody has reported us dead before, and the record counts
+        if not self.alive():  # otherwise no death record came first, so this one counts
             self.lose("it was silent for too long")
         self.check_lost()
 
@@ -141,9 +141,9 @@ class DirectorySession(ServiceSession):
 
         :raises ConfigError: one has.
         """
-        holder = self.state.named(self.me)
-        if holder is not None and self._silence_s(holder.session) < SESSION_S:
-            while (silence_s := self._silence_s(holder.session)) < SESSION_S:
+        former = self.state.named(self.me)
+        if former is not None and self._silence_s(former.session) < SESSION_S:
+            while (silence_s := self._silence_s(former.session)) < SESSION_S:
                 if not silence_s:
                     raise ConfigError(f"{self.me.id.text} is in use by another sheep of {self._directory}")
                 await anyio.sleep(BEAT_S)
@@ -154,7 +154,7 @@ class DirectorySession(ServiceSession):
             if now_s > self.deadline_s:
                 self.lose("it was silent for too long")
                 return
-            with suppress(OSError, ClusterError):  # if that goes on, the deadline passes
+            with suppress(OSError, ClusterError):  # if the error persists, the deadline passes
                 self._beat(now_s)
                 for session in tuple(self.state.members):
                     if session != self.id and self._silence_s(session) > SESSION_S:

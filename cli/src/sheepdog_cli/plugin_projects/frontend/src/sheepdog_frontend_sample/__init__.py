@@ -1,8 +1,8 @@
-"""Volumes for whoever can open a connection and write a line: ``sheep --frontend sample:HOST:PORT``.
+"""Serves volumes over a simple line protocol: ``sheep --frontend sample:HOST:PORT``.
 
-A client sends a line with the name of a volume, then requests: ``read OFFSET LENGTH``, or ``write OFFSET LENGTH`` and
-so many bytes behind the line. Each is answered by the line ``ok``, and the bytes that were read. What goes wrong is
-said in another line, and ends the connection. Anybody who reaches the address may read and change every volume.
+A client sends a line with the name of a volume, and then requests: ``read OFFSET LENGTH``, or ``write OFFSET LENGTH``
+followed by that many bytes. The front end answers with the line ``ok`` and the bytes that it has read. After an error
+it sends a line with the reason, and disconnects. Any client that reaches the address may read and change every volume.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Writes down how a sheep is, for the textfile collector of Prometheus or whoever else reads a file.
+"""Writes the state of a node to a file, for the textfile collector of Prometheus or another program.
 
-The file is what ``SHEEPDOG_SAMPLE`` names in the environment of the sheep; without it nothing is written. Observers
-need no option: every one that is installed hears what happens. They are called on the event loop, so they are quick.
+The environment variable ``SHEEPDOG_SAMPLE`` of the node names the file; without it nothing is written. Observers need
+no option, because the node calls every one that is installed. They run on the event loop, so they must be quick.
 """
 
 from __future__ import annotations

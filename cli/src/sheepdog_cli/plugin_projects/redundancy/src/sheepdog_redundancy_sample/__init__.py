@@ -1,7 +1,7 @@
-"""Data strips and one parity strip, the exclusive or of the others: ``dog vdi create -c 4:1 --redundancy sample``.
+"""Data shards and one parity shard, which is their exclusive or: ``dog vdi create -c 4:1 --redundancy sample``.
 
-Objects are cut into blocks, which go to the data strips in turn. Any one strip may be lost. What follows from the
-bytes of a strip never changes under one ``RedundancyFactory.form``: volumes are read for years.
+Objects are cut into blocks, which go to the data shards in turn. Any one shard may be lost. The meaning of a shard's
+bytes must never change under one ``RedundancyFactory.form``, because volumes are read for years.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ SHEEPDOG_API = (1, 0)
 BLOCK_BYTES = 512
 
 
-def xor(strips: Iterable[Buffer]) -> bytes:
-    """Of strips of one length."""
+def xor(shards: Iterable[Buffer]) -> bytes:
+    """The exclusive or of shards that have the same length."""
     result = length = 0
-    for strip in strips:
-        result ^= int.from_bytes(strip, "little")
-        length = len(strip)
+    for shard in shards:
+        result ^= int.from_bytes(shard, "little")
+        length = len(shard)
     return result.to_bytes(length, "little")
 
 
 class Parity(RedundancyScheme):
-    """So many data strips, and one more."""
+    """A code with several data shards and one parity shard."""
 
     policy = 0
     shards = 0
@@ -36,10 +36,10 @@ class Parity(RedundancyScheme):
         self.policy = policy
         self.shards = shards
         self.shards_to_read = shards - 1
-        self._row_bytes = self.shards_to_read * BLOCK_BYTES  # one block of each data strip
+        self._row_bytes = self.shards_to_read * BLOCK_BYTES  # one block of each data shard
 
     def _bytes_before(self, offset: int, index: int) -> int:
-        """How many of the object's first ``offset`` bytes are in a data strip."""
+        """How many of the object's first ``offset`` bytes are in a data shard."""
         rows, rest = divmod(offset, self._row_bytes)
         return rows * BLOCK_BYTES + min(max(rest - index * BLOCK_BYTES, 0), BLOCK_BYTES)
 
@@ -62,13 +62,13 @@ class Parity(RedundancyScheme):
 
     def split(self, data: Buffer, *, offset_bytes: int) -> Sequence[ShardWrite]:
         view = memoryview(data)
-        strips = [
+        shards = [
             b"".join(view[at : at + BLOCK_BYTES] for at in range(index * BLOCK_BYTES, len(view), self._row_bytes))
             for index in range(self.shards_to_read)
         ]
         return [
-            ShardWrite(index, offset_bytes // self.shards_to_read, strip)
-            for index, strip in enumerate([*strips, xor(strips)])
+            ShardWrite(index, offset_bytes // self.shards_to_read, shard)
+            for index, shard in enumerate([*shards, xor(shards)])
         ]
 
     def plan_read(self, offset_bytes: int, length_bytes: int, available: Sequence[int]) -> Sequence[ShardRange] | None:
@@ -82,19 +82,19 @@ class Parity(RedundancyScheme):
         return [ShardRange(index, *rows) for index in available[: self.shards_to_read]]
 
     def join(self, parts: Mapping[ShardRange, Buffer], *, offset_bytes: int, length_bytes: int) -> Buffer:
-        strips = {part.index: (part.offset_bytes, memoryview(data)) for part, data in parts.items()}
+        shards = {part.index: (part.offset_bytes, memoryview(data)) for part, data in parts.items()}
         for index, _, _ in self._ranges(offset_bytes, length_bytes):
-            if index not in strips:  # the others are whole rows then, and the parity is among them
-                strips[index] = next(iter(parts)).offset_bytes, memoryview(xor(parts.values()))
+            if index not in shards:  # the others are whole rows then, and the parity is among them
+                shards[index] = next(iter(parts)).offset_bytes, memoryview(xor(parts.values()))
         pieces = []
         at, end = offset_bytes, offset_bytes + length_bytes
         while at < end:
             block = at // BLOCK_BYTES
             after = min(end, (block + 1) * BLOCK_BYTES)
             index = block % self.shards_to_read
-            start, strip = strips[index]
+            start, shard = shards[index]
             place = self._bytes_before(at, index) - start
-            pieces.append(strip[place : place + after - at])
+            pieces.append(shard[place : place + after - at])
             at = after
         return b"".join(pieces)
 

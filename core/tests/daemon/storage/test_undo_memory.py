@@ -1,7 +1,7 @@
 """The undo state that a replay restores from the entries of two journal files."""
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.strip_memory import Record, StripMemory, pack_known
+from sheepdog.daemon.storage.undo_memory import Record, UndoMemory, pack_known
 from sheepdog.model.journal_entry import JournalEntry, JournalKind
 
 KEY, PRIMARY = ShardKey(7, 1), 5 << 32
@@ -9,7 +9,7 @@ KEY, PRIMARY = ShardKey(7, 1), 5 << 32
 
 def two_changes():
     """The first change was decided to stay, and the second one has its record."""
-    memory = StripMemory()
+    memory = UndoMemory()
     memory.keep(KEY.oid, PRIMARY | 1)
     memory.note(Record(PRIMARY | 2, 1, 1, KEY, (), ()), 2)
     return memory
@@ -29,6 +29,6 @@ def test_a_decision_drops_the_record():
     """A change that is decided can no longer be rolled back."""
     replayed = two_changes()
 
-    replayed.take(JournalEntry(JournalKind.STRIPS, 0, data=pack_known({}, {KEY.oid: PRIMARY | 2})))
+    replayed.take(JournalEntry(JournalKind.COMPLETE, 0, data=pack_known({}, {KEY.oid: PRIMARY | 2})))
 
     assert not replayed.records

@@ -51,7 +51,7 @@ class Record(NamedTuple):
     start: int  # of the process that made the change: seconds since 1970, or any other count that grows
     key: ShardKey
     pieces: Pieces
-    holders: tuple[NodeId, ...]  # all nodes that the change was sent to
+    nodes: tuple[NodeId, ...]  # all nodes that the change was sent to
     whole: bool = True  # the shard has the whole change; otherwise it may have a part
     exchange: Staged | None = None  # in place of pieces: the store keeps the shard's whole old content
     undoing: bool = False  # a rollback has begun. Other nodes may have finished theirs, so the change can never stay
@@ -75,10 +75,10 @@ class Record(NamedTuple):
         head = (self.number, self.epoch, self.start, low_water & COUNT_MASK)
         flags = (_REDO if new or redo else 0) | (_WHOLE if self.whole else 0) | (_EXCHANGE if self.exchange else 0)
         flags |= _UNDOING if self.undoing else 0
-        parts: list[Buffer] = [_RECORD.pack(*head, len(self.pieces), len(self.holders), flags)]
+        parts: list[Buffer] = [_RECORD.pack(*head, len(self.pieces), len(self.nodes), flags)]
         for offset, old in self.pieces:
             parts.append(_PIECE.pack(offset, len(old)))
-        parts += map(NodeId.pack, self.holders)
+        parts += map(NodeId.pack, self.nodes)
         if self.exchange is not None:
             parts.append(_NAMES.pack(self.exchange.new, self.exchange.old))
         for _, data in self.pieces + new:
@@ -94,7 +94,7 @@ def unpack_nodes(data: Buffer, at: int, count: int) -> tuple[NodeId, ...]:
     )
 
 
-class StripChange(NamedTuple):
+class CodedChange(NamedTuple):
     """A change of one erasure-coded shard: its undo record, the primary's low-water mark, and the new bytes."""
 
     record: Record
@@ -108,14 +108,14 @@ class StripChange(NamedTuple):
         return _size_of(self.pieces)
 
     @classmethod
-    def unpack(cls, key: ShardKey, data: Buffer) -> StripChange:
+    def unpack(cls, key: ShardKey, data: Buffer) -> CodedChange:
         """Decodes the data of a verified journal entry. The result has new bytes only if the entry has."""
-        number, epoch, start, low_water, piece_count, holder_count, flags = _RECORD.unpack_from(data)
+        number, epoch, start, low_water, piece_count, node_count, flags = _RECORD.unpack_from(data)
         at = _RECORD.size
         places = [_PIECE.unpack_from(data, at + index * _PIECE.size) for index in range(piece_count)]
         at += piece_count * _PIECE.size
-        holders = unpack_nodes(data, at, holder_count)
-        at += holder_count * NODE_PACKED_BYTES
+        nodes = unpack_nodes(data, at, node_count)
+        at += node_count * NODE_PACKED_BYTES
         exchange = None
         if flags & _EXCHANGE:
             exchange = Staged(key, *_NAMES.unpack_from(data, at))
@@ -126,11 +126,11 @@ class StripChange(NamedTuple):
             at += length
         old, new = tuple(pieces[:piece_count]), tuple(pieces[piece_count:])
         whole, undoing = bool(flags & (_REDO | _WHOLE)), bool(flags & _UNDOING)
-        record = Record(number, epoch, start, key, old, holders, whole, exchange, undoing)
+        record = Record(number, epoch, start, key, old, nodes, whole, exchange, undoing)
         return cls(record, low_water, new, exchange if flags & _REDO else None)
 
 
-class StripMemory:
+class UndoMemory:
     """The undo records, and the knowledge of which changes are complete. Not thread-safe."""
 
     def __init__(self) -> None:
@@ -228,14 +228,14 @@ class StripMemory:
     def take(self, entry: JournalEntry) -> None:
         """Applies a journal entry. The caller passes the entries in their order."""
         if entry.kind is JournalKind.UNDO:
-            change = StripChange.unpack(ShardKey(entry.oid, entry.index), entry.data)
+            change = CodedChange.unpack(ShardKey(entry.oid, entry.index), entry.data)
             self.note(change.record, change.low_water)
         elif entry.kind is JournalKind.DONE:
             noted = self.doubt if entry.create else self.finish
             noted(ShardKey(entry.oid, entry.index), entry.offset)
         elif entry.kind is JournalKind.DROPPED:
             self.drop(entry.oid)
-        elif entry.kind is JournalKind.STRIPS:
+        elif entry.kind is JournalKind.COMPLETE:
             marks, kept = _COUNTS.unpack_from(entry.data)
             pairs = list(_PAIR.iter_unpack(entry.data[_COUNTS.size : _COUNTS.size + (marks + kept) * _PAIR.size]))
             for primary, low_water in pairs[:marks]:
@@ -251,13 +251,13 @@ class StripMemory:
             if self._is_obsolete(record):
                 self.drop(record.key.oid)
         if self.marks or self.kept:
-            yield JournalKind.STRIPS, ShardKey(0), pack_known(self.marks, self.kept)
+            yield JournalKind.COMPLETE, ShardKey(0), pack_known(self.marks, self.kept)
         for record in self.records.values():
             yield JournalKind.UNDO, record.key, record.pack(self.marks.get(record.number >> 32, 0))
 
-    def copy(self) -> StripMemory:
+    def copy(self) -> UndoMemory:
         """An independent copy of this state."""
-        made = StripMemory()
+        made = UndoMemory()
         made.records, made.marks, made.kept = dict(self.records), dict(self.marks), dict(self.kept)
         made._bytes, made._exchanges = self._bytes, dict(self._exchanges)
         return made

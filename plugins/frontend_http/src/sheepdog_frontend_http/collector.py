@@ -20,14 +20,14 @@ from sheepdog_frontend_http.layout import HIDDEN, Onode
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 2.0
+INTERVAL_S = 2.0
 SILENCE_S = 60.0
-SETTLE_S = 1.0  # the delay for garbage if no other sheep has the data volume open; see ``reader.CHECK_S``
+FREE_DELAY_S = 1.0  # the delay for garbage if no other sheep has the data volume open; see ``reader.CHECK_S``
 LINGER_S = 3.0  # a data volume stays open for this long after its last use
 UNUSED_S = 600.0  # an idle container is closed after this long, and its index is dropped from memory
 
 
-class Keeper:
+class Collector:
     """Collects the garbage of the containers that are open on this sheep."""
 
     def __init__(self, accounts: Accounts, clock: Clock) -> None:
@@ -40,17 +40,17 @@ class Keeper:
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(INTERVAL_S)
             for bucket in self._accounts.open_buckets():
                 try:
-                    await self.look(bucket)
+                    await self.collect(bucket)
                 except (SheepdogError, Gone, TimeoutError) as error:
                     logger.debug("container %s: %s", bucket.container.name, error)
                 except Exception:  # one damaged container must not end the service
                     logger.exception("container %s cannot be cleaned up", bucket.container.name)
             await self._accounts.close_unused(UNUSED_S)
 
-    async def look(self, bucket: Bucket) -> None:
+    async def collect(self, bucket: Bucket) -> None:
         """Makes one pass over a container, and releases its abandoned hidden onodes."""
         container = bucket.container
         page = await container.page()
@@ -66,7 +66,7 @@ class Keeper:
             key = (one.onode.name, one.onode.change)
             touched, since = before.get(key, (-1, now))
             seen[key] = (one.onode.modified, since if touched == one.onode.modified else now)
-            patience_s = SILENCE_S if shared or _written_to(one.onode) else SETTLE_S
+            patience_s = SILENCE_S if shared or _written_to(one.onode) else FREE_DELAY_S
             if touched == one.onode.modified and now - since >= patience_s and not container.is_read(one.onode.extents):
                 await container.release(one, untouched=True)
         await container.data.rest(0 if waiting else LINGER_S)
