@@ -27,6 +27,7 @@ from sheepdog.daemon.runtime.spawner import Spawner
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import Node, NodeId
@@ -55,10 +56,15 @@ class Plane:
         self.store = store
         store = store if isinstance(store, LocalStore) else LocalStore(store)
         notes = Notes()
-        shards = Shards(
-            store, executor, self.batcher, clock, spawn, durable=durable, device_failed=lambda error: False,
-            before_flush=notes.flush, before_log=notes.flush_but_marks,
-        )  # fmt: skip
+        self.scrubber = None  # a test may add one
+        alone = ShardObservers()
+        observers = ShardObservers(
+            corrupt=lambda error: self.scrubber.found(error) if self.scrubber else alone.corrupt(error),
+            in_repair=lambda key: self.scrubber is not None and self.scrubber.is_in_repair(key),
+            suspects=lambda keys: self.scrubber.suspects(keys) if self.scrubber else set(),
+            removed=lambda key: self.recovery.shard_removed(key),
+        )
+        shards = Shards(store, executor, self.batcher, clock, spawn, notes, observers, durable=durable)
         self.shards = shards
         self.divergent = DivergentObjects(notes, lambda oid, done: self.resync_scheduler.spread(oid, done))
         self.recovery = Recovery(

@@ -7,8 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from sheepdog.api import file_io
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import StoreBusy, StoreError
 from sheepdog.testing.kits.store import get
@@ -35,7 +37,9 @@ class Restarted(Node):
         while self.packs.reclaim_wanted:  # fills the layout table
             self.packs.reclaim()
         self._batcher, self._work = Batcher(), []
-        self.shards = Shards(self.store, self, self._batcher, SystemClock(), None, durable=True, device_failed=None)
+        self.shards = Shards(
+            self.store, self, self._batcher, SystemClock(), None, Notes(), ShardObservers(), durable=True
+        )
         self.shards._commits._gathering._waits = False
 
     def submit(self, work, done):

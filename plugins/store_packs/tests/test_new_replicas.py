@@ -11,13 +11,14 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.notes import FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, replay
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
@@ -73,7 +74,7 @@ def test_only_new(node):
     """A creation with that condition replaces no replica, although the event loop could replace a small one."""
     workers, batcher, results = [], Batcher(), []
     executor = SimpleNamespace(submit=lambda work, done: workers.append(lambda: done(None, work())))
-    shards = Shards(node.store, executor, batcher, SystemClock(), None, durable=True, device_failed=lambda _: False)
+    shards = Shards(node.store, executor, batcher, SystemClock(), None, Notes(), ShardObservers(), durable=True)
     with batcher:
         for number in (999, 1):
             shards.create(key(number), 0, b"n" * BLOCK, SIZE, True, lambda got, _: results.append(got), only_new=True)

@@ -7,6 +7,7 @@ import pytest
 from sheepdog import plugins
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import Identity
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.executor import ThreadExecutor
@@ -14,6 +15,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.offline.node import StoppedNode
 from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError, PluginMissing, RequestError
@@ -65,7 +67,9 @@ async def backend(tmp_path):
             state, None, executor, None, SimpleNamespace(stop=lambda code, _: stops.append(code)),
             make_store=stores.make, store_names=("plain", "packs"), store=stores.first, store_name="plain",
             fixed_name=None, recovery=None, identity=Identity(), disks_changed=bool, open_packs=stores.open_packs,
-            shards=Shards(stores.first, executor, Batcher(), SystemClock(), None, durable=False, device_failed=bool),
+            shards=Shards(
+                stores.first, executor, Batcher(), SystemClock(), None, Notes(), ShardObservers(), durable=False
+            ),
         )  # fmt: skip
         made.state, made.stops = state, stops
         yield made

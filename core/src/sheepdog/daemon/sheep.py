@@ -78,6 +78,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.upkeep import Upkeep
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
@@ -189,18 +190,24 @@ class Sheep:
         self.placer = Placer(self.state, schemes, self.peers)
         shards: Shards | None = None
         if parts.store is not None:
+            observers = ShardObservers(  # these parts need the shards, and so are constructed later
+                disk_failed=lambda error: self.backend.device_failed(error),
+                damaged=lambda: self.damage.wake(),
+                corrupt=lambda error: self.scrubber.found(error),
+                in_repair=lambda key: self.scrubber.is_in_repair(key),
+                suspects=lambda keys: self.scrubber.suspects(keys),
+                removed=lambda key: self.recovery.shard_removed(key),
+                replaced=lambda: self.damage.wake(),
+            )
             shards = Shards(
-                parts.store, services.executor, self.batcher, clock, self.spawn,
-                durable=not config.nosync or config.journal is not None,
-                direct=config.directio,
-                device_failed=lambda error: self.backend.device_failed(error),
-                before_flush=parts.notes.flush, before_log=parts.notes.flush_but_marks,
+                parts.store, services.executor, self.batcher, clock, self.spawn, parts.notes, observers,
+                durable=not config.nosync or config.journal is not None, direct=config.directio,
             )  # fmt: skip
         self.divergent: DivergentObjects = DivergentObjects(
             parts.notes, lambda oid, done: self.data_path.resync_scheduler.spread(oid, done)
         )
         inspector = Inspector(self.state, shards, self.peers, services.executor)
-        self.recovery = Recovery(
+        self.recovery: Recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.batcher, self.spawn,
             lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
@@ -265,10 +272,10 @@ class Sheep:
         self.standby_paths = StandbyPaths(self.state, probes, clock)
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
-        self.damage = DamageWatch(
+        self.damage: DamageWatch = DamageWatch(
             self.state, shards, self.placer, self.recovery, self.objects, services.executor, clock
         )
-        self.scrubber = Scrubber(
+        self.scrubber: Scrubber = Scrubber(
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
             services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
         )  # fmt: skip

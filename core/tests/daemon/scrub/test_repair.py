@@ -263,10 +263,10 @@ async def test_repair_continues_after_a_restart(scene, tmp_path):
             tasks.cancel_scope.cancel()
 
     refusing = SimpleNamespace(compare=AsyncMock(side_effect=TransportError("no answer")))
-    before = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)), _repairs=refusing)
+    plane.scrubber = before = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)), _repairs=refusing)
     await plane.objects.read(oid, 4096, 4096)
     await run(before, lambda: refusing.compare.called)
-    after = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)))
+    plane.scrubber = after = replace(plane.scrubber, _notes=ScrubNotes(str(tmp_path)), _repairs=plane.repairs)
     await run(after, lambda: after.status()["repaired"])
 
     assert scene.world.content(1, oid) == content_of(1)

@@ -6,10 +6,12 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.runtime import ring
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.executor import ThreadExecutor
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.testing.kits.store_tools import put
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP
@@ -50,9 +52,7 @@ class Reader:
 
         monkeypatch.setattr(store.checksums, "try_read_into", try_read_into)
         monkeypatch.setattr(executor, "submit", counted)
-        self.shards = Shards(
-            store, executor, Batcher(), SystemClock(), None, durable=True, device_failed=lambda _: False
-        )
+        self.shards = Shards(store, executor, Batcher(), SystemClock(), None, Notes(), ShardObservers(), durable=True)
 
     async def read(self, offset, length, *, misses=1, meanwhile=lambda: None):
         self.store.sync([KEY])

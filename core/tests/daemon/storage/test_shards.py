@@ -6,9 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.local_store import FLUSH_THREADS
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
 from sheepdog.model.ids import inode_oid
@@ -41,7 +43,7 @@ def shards(tmp_path, workers, monkeypatch):
         put(store, key, bytes(2 * COPY_BYTES_MAX))
     store.sync(KEYS)
     assert log.get() is not None
-    yield Shards(store, workers, Batcher(), SystemClock(), None, durable=True, device_failed=lambda _: False)
+    yield Shards(store, workers, Batcher(), SystemClock(), None, Notes(), ShardObservers(), durable=True)
     log.finish()
 
 

@@ -17,10 +17,12 @@ import pytest
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record
@@ -426,7 +428,7 @@ class Holder:
         self.waiting = []
         self.results = []
         self.shards = Shards(
-            self.sheep.store, self, Batcher(), SystemClock(), None, durable=False, device_failed=lambda _: False
+            self.sheep.store, self, Batcher(), SystemClock(), None, Notes(), ShardObservers(), durable=False
         )
 
     def submit(self, work, finished):

@@ -3,11 +3,12 @@
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.recovery.notes import INTENTS_FILE, FileNotes
+from sheepdog.daemon.recovery.notes import INTENTS_FILE, FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage import write_cache
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.write_cache import DIRTY_S, IDLE_S, WriteCache
 from sheepdog.errors import StoreBusy, StoreError
@@ -39,8 +40,9 @@ class Node:
             Batcher(),
             SystemClock(),
             None,
+            Notes(),
+            ShardObservers(),
             durable=self.durable,
-            device_failed=lambda error: False,
         )
         self.cache = WriteCache(shards, self.notes, 100, 0.0)
 

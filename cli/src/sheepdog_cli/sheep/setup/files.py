@@ -107,7 +107,7 @@ def setting_line(key: str, value: object) -> str:
 def read(path: str) -> tuple[Settings, str] | None:
     """The file's settings, and the command that is unfinished, if any. Returns ``None`` if there is no file.
 
-    :raises ConfigError: it cannot be read, another program wrote it, or the operator has added other settings.
+    :raises ConfigError: it cannot be read, is invalid, or lacks a setting that 'sheep init' and 'sheep join' write.
     """
     if not os.path.exists(path):
         return None

@@ -34,7 +34,6 @@ from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, Inode
 logger = logging.getLogger(__name__)
 
 REST = 200  # the pause between two listings of the whole store, as a multiple of their duration
-TOUCHED_MAX = 1 << 16  # shards; with more, the whole store is listed instead
 PAGE_GROUPS = 2048  # in one answer
 QUESTIONS_MAX = 256
 WAIT_S = 2.0  # the longest wait for the store, before the answer says to ask again
@@ -58,7 +57,6 @@ class Inventory:
     def __post_init__(self) -> None:
         self._groups: dict[int, bytes] = {}  # as ``pack_versions`` makes them
         self._with_stale: set[int] = set()  # the groups that have stale versions
-        self._touched: set[ShardKey] | None = None  # None: the whole store is to be listed
         self._list_at = 0.0
         self._resets = self._edition = -1  # of the stale index, when it was last read
         self._unsent: dict[int, None] = {}
@@ -66,13 +64,6 @@ class Inventory:
         self._updating: anyio.Event | None = None
         self._begun = self._ended = 0  # the numbers of the last update that has begun, and of the last successful one
         self._questions: dict[object, int] = {}  # the latest ones, each with the first update that began after it
-        self._shards.touched = self._touch
-
-    def _touch(self, key: ShardKey) -> None:
-        if self._touched is not None:
-            self._touched.add(key)
-            if len(self._touched) > TOUCHED_MAX:
-                self._touched = None
 
     async def changes(self, after: object, number: object, *, update: bool) -> Fields:
         """The groups that have changed since the answer to the question ``after``, or all if that was not the last one.
@@ -125,13 +116,13 @@ class Inventory:
     async def _update(self, ended: anyio.Event) -> None:
         self._begun += 1
         began, resets = self._clock.monotonic(), self._stale.resets
-        touched = None if resets != self._resets or began >= self._list_at else self._touched
-        self._touched = set(self._shards.changing())  # a change in flight is looked up again next time
+        touched = None if resets != self._resets or began >= self._list_at else self._shards.touched.keys
+        self._shards.touched.keys = set(self._shards.changing())  # a change in flight is looked up again next time
         try:
             changed = await self._backend.use(partial(self._read_groups, touched))
         except SheepdogError as error:
             logger.info("the census cannot list the store yet: %s", error)
-            self._touched = None
+            self._shards.touched.keys = None
             await anyio.sleep(WAIT_S / 4)
         else:
             for group, packed in changed.items():

@@ -197,7 +197,7 @@ class Batches:
             return []
         ends: list[Done] = []
         for key in keys:
-            shards.touched(key)
+            shards.touched.add(key)
             shards.occupy(key, ends.append, lambda *_: None, alters=alters)
         try:
             return await self._executor.run(partial(work, keys))

@@ -183,8 +183,6 @@ class Recovery:
             self.sweeper = Sweeper(
                 self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn
             )
-            shards.removed = self._shard_removed
-            shards.created = self._shard_created
 
         # The phases of a recovery.
         marker, crowding = self._marker, Crowding(state, shared, placer, writer, index, executor, clock)
@@ -437,15 +435,9 @@ class Recovery:
 
     # ---- removals
 
-    def _shard_removed(self, key: ShardKey) -> None:
+    def shard_removed(self, key: ShardKey) -> None:
         """Records a removal before it is made, so that older versions of the object cannot come back."""
-        self._writer.shards.touched(key)
         if self.shared.progress.clean_epoch != self._state.epoch or self._run.active:
             self.shared.notes.note_removal(key.oid, self._state.epoch)
         self.missing.todo.pop(key, None)
         self.missing.no_room.pop(key, None)
-
-    def _shard_created(self, key: ShardKey) -> None:
-        self._writer.shards.touched(key)
-        if key.oid in self.shared.notes.removed:
-            self.shared.notes.forget_removal(key.oid)

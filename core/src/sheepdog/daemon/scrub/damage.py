@@ -59,8 +59,10 @@ class DamageWatch:
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
         self._pause_s = POLL_S
-        if self._shards is not None:
-            self._shards.damaged = self._shards.replaced = lambda: self._wake.set()
+
+    def wake(self) -> None:
+        """Makes the watch check the store now."""
+        self._wake.set()
 
     @property
     def _integrity(self) -> Integrity | None:

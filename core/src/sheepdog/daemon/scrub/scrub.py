@@ -122,9 +122,6 @@ class Scrubber:
         self._ring = self._state.ring
         self._awaits_recovery = False  # a repair has failed while a node may still have been fetching an intact shard
         if self._shards is not None:
-            self._shards.corrupt = self.found
-            self._shards.in_repair = self._queue.__contains__
-            self._shards.suspects = self._suspects
             self._state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
@@ -142,8 +139,12 @@ class Scrubber:
     def _is_epoch_clean(self) -> bool:
         return self._recovery.shared.progress.clean_epoch == self._state.epoch
 
-    def _suspects(self, keys: Collection[ShardKey]) -> set[ShardKey]:
-        """See ``Shards.suspects``. A full list of unrepairable shards does not name all of them."""
+    def is_in_repair(self, key: ShardKey) -> bool:
+        """Whether the shard is corrupt, and waits for its repair."""
+        return key in self._queue
+
+    def suspects(self, keys: Collection[ShardKey]) -> set[ShardKey]:
+        """See ``ShardObservers.suspects``. A full list of unrepairable shards does not name all of them."""
         unrepairable = self._notes.state.unrepairable
         if self._damage.is_unassessed or len(unrepairable) >= LIST_MAX:
             return set(keys)

@@ -1,18 +1,17 @@
-"""The local store as the data path sees it, with callbacks, ordered changes for each shard, and group commit.
+"""The local store as the data path sees it: reads and changes of shards, with callbacks and group commit.
 
 Work that needs no wait for a disk runs inline on the event loop: all but the largest reads that ``try_read_into``
-answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads. A shard that a worker is changing
-has a queue, where later changes wait in order, so the store sees one writer for each shard. A small durable write
-takes effect in memory at once, and then shares a flush with all that arrive in time (``group_commits``).
+answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads, in order for each shard
+(``shard_queues``). A small durable write takes effect in memory at once, and then shares a flush with all that arrive
+in time (``group_commits``). Logged changes of erasure-coded shards share an append to the log (``coded_batches``).
 """
 
 from __future__ import annotations
 
-import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Protocol
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey, Staged
@@ -20,34 +19,43 @@ from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.spawner import AsyncFunction
-from sheepdog.daemon.runtime.unexpected import failure_result
-from sheepdog.daemon.storage.gathering import Gathering
+from sheepdog.daemon.storage.coded_batches import CodedBatches
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.shard_queues import INLINE_BYTES_MAX as INLINE_BYTES_MAX
+from sheepdog.daemon.storage.shard_queues import ShardObservers, ShardQueues
 from sheepdog.daemon.storage.undo_memory import CodedChange
 from sheepdog.daemon.storage.waves import Waves
-from sheepdog.daemon.storage.write_log import CodedLog
-from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDamaged, StoreDeviceError, StoreError
+from sheepdog.errors import RequestError, SheepdogError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, PathCache
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
-logger = logging.getLogger(__name__)
-
-INLINE_BYTES_MAX = 64 * 1024
 THREAD_READ_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
-# Limits for the small and the large changes of erasure-coded shards in flight. The journal has room for more than all
-# of them, so no writer with an entry in one of its files waits for that file to be emptied.
-SMALL_BYTES_MAX = 2 << 20
-SMALL_COUNT_MAX = 256
-LARGE_BYTES_MAX = 8 << 20
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
-class Shards:
+class RecoveryNotes(Protocol):
+    """What recovery records about the shards of this node (``recovery.notes``)."""
+
+    @property
+    def removed(self) -> Container[int]:
+        """The objects that have a record of their removal."""
+
+    def forget_removal(self, oid: int) -> None:
+        """Drops that record, because the object is created again."""
+
+    def flush(self) -> None:
+        """Flushes what must be durable before the data is."""
+
+    def flush_but_marks(self) -> None:
+        """As ``flush``, without the marks that can be restored from a write log."""
+
+
+class Shards(ShardQueues):
     """Callback access to one sheep's store. All methods are called on the event loop."""
 
     def __init__(
@@ -57,76 +65,48 @@ class Shards:
         batcher: Batcher,
         clock: Clock,
         spawn: Callable[[AsyncFunction], None],
+        notes: RecoveryNotes,
+        observers: ShardObservers,
         *,
         durable: bool,
         direct: bool = False,
-        device_failed: Callable[[StoreDeviceError], bool],
-        before_flush: Callable[[], None] = lambda: None,
-        before_log: Callable[[], None] = lambda: None,
     ) -> None:
         """Wraps the store. With ``durable``, acknowledged writes survive power loss.
 
         :param direct: the store bypasses the page cache, so no write to a data object may run inline.
-        :param device_failed: is called for each disk error, and returns whether a disk is left for a retry.
-        :param before_flush: flushes what must be durable before the data is.
-        :param before_log: as ``before_flush``, without the marks for which a write log stands in.
         """
-        self.before_flush = before_flush
-        self.before_log = before_log
-        self.replaced: Callable[[], None] = _nothing
-        """Called when the store or its engine has been replaced."""
+        super().__init__(executor, batcher, observers)
+        self._notes = notes
+        self.before_flush, self.before_log = notes.flush, notes.flush_but_marks
         self.durable = durable
-        self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
-        self._batcher = batcher
         self._direct = direct
-        self.replace(store)
-        self.disk_failed = device_failed  # also for errors that are met outside of this class
-        self._queues: dict[ShardKey, deque[Callable[[], None]]] = {}
-        self.changed: set[int] = set()
-        """The objects of which a change has begun. ``recovery.change_record`` empties this."""
-        self.written: list[tuple[int, int, int]] | None = None
-        """While it is a list, writes and discards go there in place of ``changed``, with their offset and length."""
+        self._use(store)
         self._commits = GroupCommits(
-            lambda: self.store, self._before_commit, self._failed, executor, batcher, clock, spawn
+            lambda: self.store, self._before_commit, self.failed, executor, batcher, clock, spawn
         )
         self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
-        self._small: deque[tuple[CodedChange, Done]] = deque()
-        self._large: deque[tuple[CodedChange, Done]] = deque()
-        self._large_bytes = 0  # of the large changes in flight
-        self._is_deferred = False  # ``_start_large`` is scheduled
-        self._gathering = Gathering(self._start_small, batcher, clock, spawn, waits=durable)
-        # Recovery sets these: the gate for shards that must not be used yet, and its notifications.
+        self._coded = CodedBatches(self, executor, batcher, clock, spawn, notes.flush, durable=durable)
         self.gate: Callable[[ShardKey], bool] | None = None
-        self.removed: Callable[[ShardKey], None] = _nothing
-        self.created: Callable[[ShardKey], None] = _nothing
-        self.touched: Callable[[ShardKey], None] = _nothing
-        """Called before a change that may create or remove the live shard."""
-        self.damaged: Callable[[], None] = _nothing
-        """Called when a request has met a disk that waits for its repair."""
-        self.corrupt: Callable[[ShardCorrupt], None] = _note
-        """Called for each shard that a read finds corrupt, also by code that reads the store directly."""
-        self.in_repair: Callable[[ShardKey], bool] = lambda _: False
-        """Whether the shard is corrupt, and another node may still replace it."""
-        self.suspects: Callable[[Collection[ShardKey]], set[ShardKey]] = lambda _: set()
-        """Those of the live shards that are known to be damaged, or that known damage may include. Reads nothing."""
+        """Recovery closes this gate while some shards may have missed changes. It says which ones those are."""
+
+    def _use(self, store: LocalStore) -> None:
+        self.store = store
+        self._engine = store.commits
+        self.log, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
+        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
+        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
 
     def replace(self, store: LocalStore) -> None:
         """Switches to another store or engine (format, conversion). Running work still ends on the old one."""
-        self.store = store
-        self._engine = store.commits
-        self._journaled, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
-        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
-        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
-        self.replaced()
+        self._use(store)
+        self._observers.replaced()
 
-    def busy(self, key: ShardKey) -> bool:
-        """Whether a worker is changing this shard."""
-        return key in self._queues
-
-    def changing(self) -> list[ShardKey]:
-        """All shards that workers are changing."""
-        return list(self._queues)
+    def created(self, key: ShardKey) -> None:
+        """Announces the creation of a shard. Code that calls the store directly must call this first."""
+        self.touched.add(key)
+        if key.oid in self._notes.removed:
+            self._notes.forget_removal(key.oid)
 
     def is_gated(self, key: ShardKey) -> bool:
         """Whether the shard may have missed changes, and must not be used until recovery has checked it."""
@@ -169,7 +149,7 @@ class Shards:
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
         except SheepdogError as error:
-            done(self._failed(error), None)
+            done(self.failed(error), None)
             return
         if count is not None:
             if count < length:
@@ -240,7 +220,7 @@ class Shards:
                 self._commits.expected.add(key)
             return 0
         except Exception as error:
-            return self._failed(error)
+            return self.failed(error)
 
     def write_plainly(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """As ``write``, always on a worker thread: the store may have to flush something first."""
@@ -303,7 +283,7 @@ class Shards:
         try:
             made = self._own.try_create(key, data, offset, size)
         except Exception as error:
-            return self._failed(error)
+            return self.failed(error)
         return 0 if made else None
 
     def create_waiting(
@@ -382,7 +362,8 @@ class Shards:
 
     def remove(self, key: ShardKey, done: Done) -> None:
         """Removes the shard. The result is NO_OBJ if there was none."""
-        self.removed(key)
+        self.touched.add(key)
+        self._observers.removed(key)
         store, durable, before_flush = self.store, self.durable, self.before_flush
 
         def work() -> None:
@@ -401,7 +382,8 @@ class Shards:
             (busy if key in self._queues else free).append(key)
         ended = collect(len(busy) + 1, lambda result: done(result, None))
         for key in free:
-            self.removed(key)
+            self.touched.add(key)
+            self._observers.removed(key)
             self.changed.add(key[0])
             self._queues[key] = deque()
         for key in busy:
@@ -421,87 +403,11 @@ class Shards:
         def finished(result: int, _: object) -> None:
             end()
             for key in keys:
-                self._leave_queue(key)
+                self.leave_queue(key)
             for _, ended in batches:
                 ended(result)
 
         self.submit(work, finished)
-
-    def run(self, key: ShardKey, work: Work, done: Done) -> None:
-        """Runs ``work()`` on a worker thread, in the shard's queue."""
-        self.touched(key)
-        self._change(key, work, done)
-
-    def occupy(self, key: ShardKey, start: Callable[[Done], None], done: Done, *, alters: bool = True) -> None:
-        """Queues a change of several steps, which begins with ``start(finish)`` and ends with ``finish``.
-
-        :param alters: the content may become one that the object has not had before.
-        """
-
-        def finish(result: int, value: Any) -> None:  # Any: the value of the change
-            with self._batcher:
-                self._leave_queue(key)
-                done(result, value)
-
-        if alters:
-            self.changed.add(key[0])
-        queue = self._queues.get(key)
-        if queue is not None:
-            queue.append(lambda: start(finish))
-            return
-        self._queues[key] = deque()
-        start(finish)
-
-    def run_each(self, keys: Iterable[ShardKey], work: Callable[[list[ShardKey]], object], done: Done) -> None:
-        """Runs ``work(some)`` in the queues of the shards: once for all idle ones, and once for each busy one."""
-        free, busy = list[ShardKey](), list[ShardKey]()
-        for key in dict.fromkeys(keys):
-            self.touched(key)
-            (busy if key in self._queues else free).append(key)
-        ended = collect(len(busy) + 1, lambda result: done(result, None))
-        self._queues.update((key, deque()) for key in free)
-        for key in busy:
-            self._change(key, partial(work, [key]), lambda result, _: ended(result))
-
-        def finished(result: int, _: object) -> None:
-            for key in free:
-                self._leave_queue(key)
-            ended(result)
-
-        self.submit(partial(work, free), finished)
-
-    # ---- inside
-
-    def _change(self, key: ShardKey, work: Work, done: Done, span: tuple[int, int] | None = None) -> None:
-        """:param span: the offset and the length of all that it changes."""
-        if self.written is None or span is None:
-            self.changed.add(key[0])
-        else:
-            self.written.append((key[0], *span))
-        queue = self._queues.get(key)
-        if queue is not None:
-            queue.append(lambda: self._start_change(key, work, done))
-            return
-        self._queues[key] = deque()
-        self._start_change(key, work, done)
-
-    def _start_change(self, key: ShardKey, work: Work, done: Done) -> None:
-        def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
-            with self._batcher:
-                self._leave_queue(key)
-                result = 0 if error is None else self._failed(error)
-                if isinstance(error, ShardCorrupt) and key.index == REPLICA and self.in_repair(key):
-                    result = Result.NETWORK_ERROR  # a write to a part of a bad block can succeed after the repair
-                done(result, value)
-
-        self._executor.submit(work, finished)
-
-    def _leave_queue(self, key: ShardKey) -> None:
-        queue = self._queues[key]
-        if queue:
-            queue.popleft()()
-        else:
-            del self._queues[key]
 
     # ---- erasure-coded shards
 
@@ -511,17 +417,17 @@ class Shards:
         if self.gate is not None and self._gated(key, done):
             return
         self.changed.add(key[0])
-        store, queue = self._journaled, self._queues.get(key)
+        store, queue = self.log, self._queues.get(key)
         if store is None:
             self._write_pieces(change, done)
         elif queue is not None:
-            queue.append(lambda: self._add(change, done))
+            queue.append(lambda: self._coded.add(change, done))
         elif change.staged is not None and store.ready_for((change,)):  # these come one by one, and share nothing
             (failure,) = store.write_coded((change,))
-            done(self._failed(failure) if failure else 0, None)
+            done(self.failed(failure) if failure else 0, None)
         else:
             self._queues[key] = deque()
-            self._add(change, done)
+            self._coded.add(change, done)
 
     def stage(self, key: ShardKey, data: Buffer, done: Callable[[Staged | None], None]) -> None:
         """Stages ``data`` as the shard's next content, if it has the shard's size and the store supports that.
@@ -560,81 +466,7 @@ class Shards:
 
         self._change(key, work, done)
 
-    def _add(self, change: CodedChange, done: Done) -> None:
-        """Schedules a change that is at the head of its shard's queue."""
-        if change.size_bytes <= INLINE_BYTES_MAX:
-            self._small.append((change, done))
-            self._gathering.add()
-        else:
-            self._large.append((change, done))
-            self._start_large_soon()
-
-    def _start_large_soon(self) -> None:
-        if not self._is_deferred:
-            self._is_deferred = True
-            self._batcher.defer(self._start_large)
-
-    def _start_large(self) -> None:
-        """Starts the waiting large changes, each on a thread of its own."""
-        self._is_deferred = False
-        while self._large:
-            size = self._large[0][0].size_bytes
-            if self._large_bytes and self._large_bytes + size > LARGE_BYTES_MAX:
-                break
-            self._large_bytes += size
-            self._submit([self._large.popleft()])
-
-    def _start_small(self) -> int:
-        """Starts the next batch of small changes, and returns its size. One batch runs at a time."""
-        batch: list[tuple[CodedChange, Done]] = []
-        size = 0
-        while self._small and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
-            batch.append(self._small.popleft())
-            size += batch[-1][0].size_bytes
-        store = self._journaled
-        assert store is not None, "the store in use changes to one of the same kind"
-        changes = [change for change, _ in batch]
-        if store.ready_for(changes):
-            results = store.write_coded(changes)
-            # Deferred to the end of the pass, because the caller counts these as in flight now.
-            self._batcher.defer(lambda: self._written(batch, None, results))
-        else:
-            self._submit(batch)
-        return len(batch)
-
-    def _submit(self, batch: list[tuple[CodedChange, Done]]) -> None:
-        store = self._journaled
-        assert store is not None, "the store in use changes to one of the same kind"
-        changes = [change for change, _ in batch]
-
-        self._executor.submit(partial(self._write_batch, store, changes), partial(self._written, batch))
-
-    def _write_batch(self, store: CodedLog, changes: list[CodedChange]) -> list[StoreError | None]:
-        if self.durable:
-            self.before_flush()
-        return store.write_coded(changes)
-
-    def _written(self, batch: list[tuple[CodedChange, Done]], error: Exception | None, results: Any) -> None:
-        with self._batcher:
-            size = batch[0][0].size_bytes
-            if size <= INLINE_BYTES_MAX:
-                self._gathering.ended()
-            else:
-                self._large_bytes -= size
-                self._start_large_soon()
-            for position, (change, done) in enumerate(batch):
-                failure = error or results[position]
-                self._leave_queue(change.record.key)
-                done(self._failed(failure) if failure else 0, None)
-
-    def submit(self, work: Work, done: Done) -> None:
-        """Runs ``work()`` on a worker thread, outside of any shard's queue."""
-
-        def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
-            with self._batcher:
-                done(0 if error is None else self._failed(error), value)
-
-        self._executor.submit(work, finished)
+    # ---- commits
 
     def commit(self, key: ShardKey, done: Done) -> None:
         """Calls ``done(result, None)`` when all writes to the shard so far are durable. Flushes are shared."""
@@ -654,22 +486,3 @@ class Shards:
             self.before_flush()
         else:
             self.before_log()
-
-    def _failed(self, error: Exception) -> int:
-        if isinstance(error, StoreDeviceError):
-            # A retry always helps: without its last disk this node leaves, and other nodes have the data.
-            self.disk_failed(error)
-            return Result.NETWORK_ERROR
-        if isinstance(error, ShardCorrupt):
-            self.corrupt(error)
-        elif isinstance(error, StoreDamaged):
-            self.damaged()
-        return failure_result(error, "a call of the store")
-
-
-def _note(error: ShardCorrupt) -> None:
-    logger.error("%s", error)
-
-
-def _nothing(*_: object) -> None:
-    """The default of a callback."""
