@@ -10,7 +10,7 @@ from functools import partial
 
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.lost_writes import check_lost_writes
+from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
@@ -27,16 +27,6 @@ THIN = DiskConfig(ctime=1, flags=ClusterFlag.THIN)
 class _Notes(FileNotes):
     def ended(self, *, power):
         """The files stay as they are."""
-
-
-def report_losses(node, stores):
-    """Tells the node what the opening of its store has found, as ``daemon.process`` does."""
-    identity = node.identity
-    if stores.is_outdated:
-        check_lost_writes(node.storedir, accepted=identity.accepted)
-        identity.disk_lost = identity.disk_outdated = True
-    if stores.has_lost:
-        identity.disk_lost = identity.disks_moved = True
 
 
 def abandon(store):
@@ -86,7 +76,7 @@ class Directories:
             plugins.make_object_store, node.notes.mark_durably,
         )  # fmt: skip
         self._open[node.number] = stores.first, node.notes
-        report_losses(node, stores)
+        report_losses(stores, node.storedir, node.identity)
 
     def _abandon(self, number):
         if number in self._open:

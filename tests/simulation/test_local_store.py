@@ -10,6 +10,7 @@ import trio
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.notes import Notes
@@ -21,7 +22,7 @@ from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds
-from .directories import abandon, report_losses
+from .directories import abandon
 from .test_faults import broken_connections, isolated, killed, under_faults
 from .test_summaries import Disk, away, back
 
@@ -49,7 +50,7 @@ class Machines:
             node.notes.mark_durably,
         )  # fmt: skip
         self.stores[node.number] = stores.first
-        report_losses(node, stores)
+        report_losses(stores, node.storedir, node.identity)
         return stores.first
 
     abandon = staticmethod(abandon)

@@ -189,7 +189,7 @@ if TYPE_CHECKING:
     )
     from sheepdog.toolkit.held import held
     from sheepdog.toolkit.httpusers import read_http_users
-    from sheepdog.toolkit.linux import filesystem_of, mounts, open_process, read_cached
+    from sheepdog.toolkit.linux import boot_id, filesystem_of, mounts, open_process, read_cached
     from sheepdog.toolkit.net.file_ranges import FileRange
     from sheepdog.toolkit.net.handshakes import Handshakes
     from sheepdog.toolkit.net.http_server import HttpLimits, HttpServer
@@ -232,6 +232,7 @@ _LATE = {
     "inaccessible": "sheepdog.toolkit.file_access",
     "is_full": "sheepdog.toolkit.file_access",
     "is_inaccessible": "sheepdog.toolkit.file_access",
+    "boot_id": "sheepdog.toolkit.linux",
     "filesystem_of": "sheepdog.toolkit.linux",
     "read_cached": "sheepdog.toolkit.linux",
     "gather_strips": "sheepdog.toolkit.stripes",
@@ -481,6 +482,7 @@ __all__ = [
     "always_replicated",
     "attribute_oid",
     "audit",
+    "boot_id",
     "btree_oid",
     "check_access",
     "check_size",

@@ -113,7 +113,7 @@ def test_a_power_loss_without_flushes_discards_the_checksums(disk, monkeypatch):
         store.write(KEYS[0], NEW, offset_bytes=0, durable=False)
         image = killed(disk, disk.with_name("image"))
     shutil.copy(*disk.glob("packs/*.sums"), image / "packs")
-    monkeypatch.setattr("sheepdog_store_packs.restoring.boot_id", lambda: b"another")
+    monkeypatch.setattr("sheepdog_store_packs.restoring.boot_id", lambda: "another")
 
     with closing(thin_store(image, durable=False)) as store:
         assert get(store, KEYS[1]) == OLD and list(store.unknown_keys()) == KEYS

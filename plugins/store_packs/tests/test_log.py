@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from sheepdog.api import file_io
 from sheepdog.errors import StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import commits, log, log_format
@@ -187,7 +188,7 @@ def test_a_log_without_space(store, disk, monkeypatch):
     """The write fails although its caller has reused the buffer, and the disk works again once it has space."""
     buffer = bytearray(LARGE)
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
-        patch.setattr(WriteLog, "_write", no_space)
+        patch.setattr(file_io, "write_buffered_if_refused", no_space)
         store.write(ONE, buffer, offset_bytes=0, durable=True)
     buffer[:] = bytes(SIZE)
     store.write(ONE, SMALL, offset_bytes=0, durable=True)

@@ -4,14 +4,27 @@ from __future__ import annotations
 
 from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.compat.release_1_2 import known_volumes
-from sheepdog.daemon.identity import ACCEPT_FILE
+from sheepdog.daemon.identity import ACCEPT_FILE, Identity
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.storage.manifest import is_only_storage_node
+from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.model.settings import VID
 
 NAMED_MAX = 5
+
+
+def report_losses(stores: LocalStores, storedir: StoreDirectory, identity: Identity) -> None:
+    """Records in ``identity`` which damage the opening of the store has found, so that recovery repairs it.
+
+    :raises ConfigError: as ``check_lost_writes``.
+    """
+    if stores.is_outdated:
+        check_lost_writes(storedir, accepted=identity.accepted)
+        identity.disk_lost = identity.disk_outdated = True
+    if stores.has_lost:
+        identity.disk_lost = identity.disks_moved = True
 
 
 def check_lost_writes(storedir: StoreDirectory, *, accepted: bool) -> None:

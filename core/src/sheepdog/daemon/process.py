@@ -29,7 +29,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
-from sheepdog.daemon.lost_writes import check_lost_writes
+from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog
@@ -143,11 +143,7 @@ async def _run_sheep(
             # Guests wait while a new member opens the cluster's store, which also reports a missing plugin.
             with suppress(PluginError):
                 plugins.load("store", PACKS_STORE)
-        if stores.is_outdated:
-            check_lost_writes(storedir, accepted=found.accepted)
-            directories.disk_lost = directories.disk_outdated = True
-        if stores.has_lost:
-            directories.disk_lost = directories.disks_moved = True
+        report_losses(stores, storedir, directories)
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes
     vnodes = 0 if config.gateway else config.vnodes or 128
     zone = config.zone if config.zone is not None else default_zone(identity.address)

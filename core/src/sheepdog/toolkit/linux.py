@@ -1,4 +1,4 @@
-"""Linux calls that not every Python has, and the table of mounts, which none has.
+"""Linux calls that not every Python has, and the table of mounts and the boot id, which none has.
 
 A Python offers these calls only if the C library that it was built against had them. Builds that are meant to run on
 old systems, such as conda-forge's, lack them even on a new system. The functions here then call the C library that is
@@ -11,6 +11,7 @@ import ctypes
 import errno
 import os
 import re
+import secrets
 from collections.abc import Iterator
 from ctypes import byref, c_char, c_int, c_int64, c_long, c_size_t, c_ssize_t, c_uint, c_void_p
 
@@ -86,6 +87,18 @@ def copy_range(source: int, target: int, offset: int, length: int) -> int:
     return _call(
         "copy_file_range", c_ssize_t, c_int(source), at_source, c_int(target), at_target, c_size_t(length), c_uint(0)
     )
+
+
+def boot_id() -> str:
+    """A text that differs after each reboot.
+
+    If the system does not tell, each call gives another one, so that every start counts as one after a power loss.
+    """
+    try:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+            return file.read().strip()
+    except OSError:
+        return secrets.token_hex(16)
 
 
 def mounts() -> Iterator[tuple[str, str]]:

@@ -15,14 +15,14 @@ from sheepdog.daemon.storage.direct_appends import DirectAppender
 def test_appends(tmp_path, monkeypatch, trouble):
     """Each append keeps the earlier ones, also if the device refuses direct I/O or a write ends inside a page."""
     monkeypatch.setattr(direct_appends, "STAGED_BYTES_MAX", 16 << 10)
-    real, chance = os.pwritev, random.Random(0)
+    real, chance = os.pwrite, random.Random(0)
 
-    def pwritev(fd, buffers, offset):
+    def pwrite(fd, data, offset):
         if trouble == "refused" and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT:
             raise OSError(errno.EINVAL, "unaligned")
-        return real(fd, [buffers[0][:1000]] if trouble == "short" else buffers, offset)
+        return real(fd, data[:1000] if trouble == "short" else data, offset)
 
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    monkeypatch.setattr(os, "pwrite", pwrite)
     with open(tmp_path / "log", "wb") as file:
         appender = DirectAppender.of(file.fileno()) or DirectAppender(file.fileno())
         for _ in range(2):  # the file is used again from its begin

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import mmap
 import os
-import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -32,18 +29,8 @@ BYTES_MIN = 256 << 10  # a stopped node keeps this much, so that it can start on
 FREE_SHARE = 8  # the log takes at most this fraction of the free space
 AHEAD_BYTES = 1 << 20
 STAGING_BYTES = 2 << 20
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 _ZEROS = memoryview(bytes(AHEAD_BYTES))
-
-
-def boot_id() -> bytes:
-    """A value that differs after each reboot."""
-    try:
-        with open(BOOT_ID, "rb") as file:
-            return file.read(40).strip()
-    except OSError:  # every start then counts as one after a power loss
-        return secrets.token_hex(16).encode()
 
 
 class Position(NamedTuple):
@@ -84,7 +71,7 @@ class WriteLog:
         file_io.sync_directory(directory)
         if self._synced:
             with suppress(OSError):  # direct I/O saves the kernel's work of caching a page and writing it back
-                fcntl.fcntl(self._file.fd, fcntl.F_SETFL, os.O_DIRECT)
+                file_io.set_direct(self._file.fd, True)
 
     @staticmethod
     def _open(path: str, flags: int) -> Ticket:
@@ -191,25 +178,13 @@ class WriteLog:
             write(_ZEROS[:ahead])
         view = memoryview(staging)
         CHECK.pack_into(staging, 0, xxh3_64_intdigest(view[CHECK.size : length], self.header.salt))
-        self._write(view[:total], HEADER_BYTES + at)
+        file_io.write_buffered_if_refused(self._file.fd, view[:total], HEADER_BYTES + at)
         if at + total > self._written:
             self._written = at + total
         self.position = Position(number + 1, offset + padded)
         if self._synced:  # otherwise a power loss could leave it ahead of the log
             self._write_end(durable=False)
         return True
-
-    def _write(self, data: memoryview, offset: int) -> None:
-        fd = self._file.fd
-        while data:
-            try:
-                count = os.pwrite(fd, data, offset)
-            except OSError as error:
-                if error.errno != errno.EINVAL:
-                    raise
-                fcntl.fcntl(fd, fcntl.F_SETFL, 0)  # the device wants larger units, or a write has ended inside one
-                count = os.pwrite(fd, data, offset)
-            data, offset = data[count:], offset + count
 
     def _write_end(self, *, durable: bool) -> None:
         def write() -> None:
@@ -234,7 +209,7 @@ class WriteLog:
     def _write_header(self, header: Header) -> None:
         page = mmap.mmap(-1, HEADER_BYTES)
         page.write(header.pack())
-        Reserve(self._directory).use(lambda: self._write(memoryview(page), 0))
+        Reserve(self._directory).use(lambda: file_io.write_buffered_if_refused(self._file.fd, memoryview(page), 0))
         self.header = header
 
     def shrink(self) -> None:

@@ -23,6 +23,7 @@ from sheepdog.api import (
     StoreDamaged,
     StoreError,
     StoreFull,
+    boot_id,
     check_access,
     file_io,
     inaccessible,
@@ -39,7 +40,7 @@ from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.importing import SavedChecksums, SavedRecords
 from sheepdog_store_packs.index import FILE, Index
 from sheepdog_store_packs.layout import Layout, runs_of
-from sheepdog_store_packs.log import WriteLog, boot_id
+from sheepdog_store_packs.log import WriteLog
 from sheepdog_store_packs.log_format import Header, LogContent, Record
 from sheepdog_store_packs.records import FORMAT, FORMAT_IN_USE
 
@@ -83,7 +84,7 @@ def examine_log(directory: str, index_format: int, commits: int) -> tuple[LogCon
     attribute, left = attribute_of(os.path.dirname(directory)), log_format.read_log(directory)
     if index_format != FORMAT_IN_USE and not (attribute == IN_USE and left.records):
         return LogContent(None if left.records else left.header), attribute == b"%d" % commits
-    if left.header is not None and left.header.boot not in (b"", boot_id()):
+    if left.header is not None and left.header.boot not in (b"", boot_id().encode()):
         return LogContent(), False  # the machine went down while the node ran without flushing
     if left.header is not None and left.header.commits > commits and not left.damage:
         return left._replace(damage=f"{directory}/{FILE} is older than the log"), True
@@ -102,7 +103,7 @@ class OpenedDisk(LoggedDisk):
         super().__init__(disk, durable=durable)
         self._direct = direct
         self._saved_checksums = saved_checksums
-        self._boot = b"" if durable else boot_id()
+        self._boot = b"" if durable else boot_id().encode()
         self.saved: SavedRecords | None = None
         """The checksums of an earlier release, until they are imported."""
         self.unmarked: set[int] = set()

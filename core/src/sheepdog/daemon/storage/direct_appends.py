@@ -5,13 +5,11 @@ Direct I/O takes whole, aligned pages. So each append writes the last, partly fi
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import mmap
-import os
 from collections.abc import Sequence
 
 from sheepdog.contracts.store import Buffer
+from sheepdog.toolkit.filestore import io
 
 PAGE_BYTES = 4096
 STAGED_BYTES_MAX = 2 << 20  # of one write
@@ -29,7 +27,7 @@ class DirectAppender:
     def of(cls, fd: int) -> DirectAppender | None:
         """``None`` if the file system has no direct I/O."""
         try:
-            _set_direct(fd, True)
+            io.set_direct(fd, True)
         except OSError:
             return None
         return cls(fd)
@@ -43,24 +41,9 @@ class DirectAppender:
         before = offset % PAGE_BYTES
         padding = bytes(-(offset + sum(map(len, buffers))) % PAGE_BYTES)
         data = memoryview(b"".join((self._last_page[:before], *buffers, padding)))
-        at = 0
-        while at < len(data):
+        for at in range(0, len(data), STAGED_BYTES_MAX):
             part = data[at : at + STAGED_BYTES_MAX]
             self._staging[: len(part)] = part
-            at += self._write(self._staging[: len(part)], offset - before + at)
+            io.write_buffered_if_refused(self._fd, self._staging[: len(part)], offset - before + at)
         end = before + keep
         self._last_page = bytes(data[end - end % PAGE_BYTES : end])
-
-    def _write(self, data: memoryview, offset: int) -> int:
-        try:
-            return os.pwritev(self._fd, (data,), offset)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-        _set_direct(self._fd, False)  # the device wants larger units, or a short write has ended inside a page
-        return os.pwritev(self._fd, (data,), offset)
-
-
-def _set_direct(fd: int, direct: bool) -> None:
-    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
-    fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT if direct else flags & ~os.O_DIRECT)

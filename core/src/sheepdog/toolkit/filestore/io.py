@@ -394,6 +394,28 @@ class _Bounce(threading.local):
 _bounce = _Bounce()
 
 
+def set_direct(fd: int, direct: bool) -> None:
+    """Switches direct I/O on or off for an open file.
+
+    :raises OSError: the file system has no direct I/O.
+    """
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT if direct else flags & ~os.O_DIRECT)
+
+
+def write_buffered_if_refused(fd: int, data: memoryview, offset: int) -> None:
+    """Writes all of ``data`` to a file that may use direct I/O. If the system refuses that, it stays switched off."""
+    while data:
+        try:
+            count = os.pwrite(fd, data, offset)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            set_direct(fd, False)  # the device wants larger units, or a short write has ended inside one
+            count = os.pwrite(fd, data, offset)
+        data, offset = data[count:], offset + count
+
+
 def direct_possible(offset: int, length: int) -> bool:
     """Whether offset and length are multiples of 512, and the length is not 0."""
     return length > 0 and offset % SECTOR_BYTES == 0 and length % SECTOR_BYTES == 0

@@ -52,6 +52,7 @@ from sheepdog.daemon.compat.object_store.checksum_names import (
 )
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.reserve import Reserve
@@ -60,7 +61,6 @@ logger = logging.getLogger(__name__)
 
 DIRECTORY = "sums"
 STATE_FILE = "state"
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 # The space and the inodes to leave free on the file system of the base directory, which also has the epoch log and
 # perhaps the objects. On a small file system, a tenth is left free.
@@ -109,7 +109,7 @@ class ChecksumFiles:
         self._config = os.path.join(base, "config")
         self.durable = durable
         self.started_ns = started_ns
-        self._boot_id = boot_id if boot_id is not None else _boot_id()
+        self._boot_id = boot_id if boot_id is not None else linux.boot_id()
         self._unflushed: set[str] = set()  # directories with removals that may not survive power loss
         self._noting = threading.Lock()  # guards ``_unflushed``; held briefly
         self._flushing = threading.Lock()
@@ -403,7 +403,7 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
 def stored_generation(base: str) -> int:
     """The generation of a stopped node's checksum files; 0 if they cannot be trusted."""
     state = _read_state(os.path.join(base, DIRECTORY, STATE_FILE))
-    return state["own"] if state is not None and (state["durable"] or state["boot"] == _boot_id()) else 0
+    return state["own"] if state is not None and (state["durable"] or state["boot"] == linux.boot_id()) else 0
 
 
 def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
@@ -472,11 +472,3 @@ def _trouble(error: OSError, what: str) -> StoreError:
 
 def _check(head: bytes, body: memoryview) -> int:
     return xxh3_64_intdigest(body, xxh3_64_intdigest(head))
-
-
-def _boot_id() -> str:
-    try:
-        with open(BOOT_ID, encoding="ascii") as file:
-            return file.read().strip()
-    except OSError:  # every start counts as one after a power loss
-        return secrets.token_hex(16)
