@@ -29,6 +29,10 @@ assert _HEAD.size == CLUSTER_INFO_HEAD_BYTES
 assert _CONFIG.size == CONFIG_BYTES
 
 
+class OtherLayout(ConfigError):
+    """The config file is of a version that this release cannot use."""
+
+
 class ClusterStatus(IntEnum):
     """The status of a cluster, with the numbers of cluster_info."""
 
@@ -206,5 +210,5 @@ class DiskConfig:
         ctime, flags, copies, store, shutdown, *numbers = _CONFIG.unpack(buffer)
         config = cls(ctime, ClusterFlag(flags), copies, unpack_store_name(store), bool(shutdown), *numbers)
         if config.version != (THIN_CONFIG_VERSION if flags & ClusterFlag.THIN else CONFIG_VERSION):
-            raise ConfigError(f"This sheep version is not compatible with the existing data layout, {config.version}")
+            raise OtherLayout(f"This sheep version is not compatible with the existing data layout, {config.version}")
         return config

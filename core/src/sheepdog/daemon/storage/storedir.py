@@ -22,7 +22,14 @@ from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.own_space import reserved_bytes
 from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
 from sheepdog.errors import ConfigError, ProtocolError
-from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
+from sheepdog.model.clusterinfo import (
+    ClusterFlag,
+    DiskConfig,
+    OtherLayout,
+    mode_of_flags,
+    pack_store_name,
+    unpack_store_name,
+)
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
@@ -231,10 +238,8 @@ class StoreDirectory:
             return None  # the original, too, takes an empty file for none
         try:
             return DiskConfig.unpack(raw)
-        except ConfigError as error:
-            if "not compatible" in str(error):
-                raise ConfigError(f"{error}\n{UPGRADE_OFF_LINE if upgrade else UPGRADE_HINT}") from error
-            raise
+        except OtherLayout as error:
+            raise ConfigError(f"{error}\n{UPGRADE_OFF_LINE if upgrade else UPGRADE_HINT}") from error
 
     def write_config(self, config: DiskConfig) -> None:
         """Replaces the config file."""
