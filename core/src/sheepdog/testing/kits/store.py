@@ -18,7 +18,6 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -33,6 +32,8 @@ from sheepdog.testing.kits.store_exchange_checks import ExchangeChecks
 from sheepdog.testing.kits.store_incoming_checks import IncomingChecks
 from sheepdog.testing.kits.store_interface_checks import InterfaceChecks
 from sheepdog.testing.kits.store_sharing_checks import SharingChecks
+from sheepdog.testing.kits.store_stale_checks import StaleChecks
+from sheepdog.testing.kits.store_stress_checks import StressChecks
 from sheepdog.testing.kits.store_tools import (
     ASSORTED,
     INODE,
@@ -51,7 +52,16 @@ from sheepdog.testing.kits.store_tools import (
 __all__ = ["StoreKit", "content", "get", "get_stale", "put"]
 
 
-class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, SharingChecks):
+class StoreKit(
+    ChecksumChecks,
+    DiskChecks,
+    ExchangeChecks,
+    IncomingChecks,
+    InterfaceChecks,
+    SharingChecks,
+    StaleChecks,
+    StressChecks,
+):
     """Subclass it and supply ``store_factory``."""
 
     @pytest.fixture
@@ -226,6 +236,23 @@ class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, Inter
 
         with closing(store_factory(options)) as again:
             assert (list(again.keys()), get(again, KEY), get_stale(again, keys[1], 3)) == ([KEY], b"data", b"data")
+
+    def test_discard(self, store: ObjectStore) -> None:
+        """A discarded range reads as zeros and nothing else changes; ``blank`` reports when no data is left."""
+        data = content(1, 64 * KiB)
+        put(store, KEY, data)
+
+        store.discard(KEY, offset_bytes=5000, length_bytes=20_000, durable=True)
+
+        assert get(store, KEY) == data[:5000] + bytes(20_000) + data[25_000:]
+        assert not store.blank(KEY)
+        store.discard(KEY, offset_bytes=0, length_bytes=5000, durable=False)
+        store.discard(KEY, offset_bytes=25_000, length_bytes=64 * KiB - 25_000, durable=False)
+        assert store.blank(KEY)
+        store.write(KEY, b"x", offset_bytes=64 * KiB - 1, durable=False)
+        assert not store.blank(KEY)
+        with pytest.raises(ObjectNotFound):
+            store.discard(OTHER, offset_bytes=0, length_bytes=4096, durable=False)
 
     # ---- read
 
@@ -406,93 +433,7 @@ class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, Inter
         assert store.digest(KEY, epoch=4) == hashlib.sha1(b"old").digest()
         assert store.digest(KEY) == hashlib.sha1(b"new").digest()
 
-    # ---- the stale area
-
-    def test_retire(self, store: ObjectStore) -> None:
-        """A retired shard is not live any more and can be read under its epoch."""
-        data = content(12, 10_000)
-        put(store, KEY, data)
-
-        store.retire(KEY, 3)
-
-        assert not store.exists(KEY)
-        assert list(store.keys()) == []
-        assert list(store.stale_keys()) == [(KEY, 3)]
-        assert get_stale(store, KEY, 3) == data
-        assert store.stale_size(KEY, 3) == len(data)
-        buffer = bytearray(100)
-        assert store.read_stale_into(KEY, 3, memoryview(buffer), offset_bytes=9_950) == 50
-        assert bytes(buffer[:50]) == data[9_950:]
-        with pytest.raises(ObjectNotFound):
-            store.write(KEY, b"data", offset_bytes=0, durable=False)
-
-    def test_stale_keys_ascend(self, store: ObjectStore) -> None:
-        """Every stale version is listed once, ordered by object, shard index and epoch (as numbers)."""
-        expected = []
-        for key in (KEY, ShardKey(KEY.oid, 2), INODE):
-            for epoch in (10, 9, 100):
-                put(store, key, b"data")
-                store.retire(key, epoch)
-                expected.append((key, epoch))
-
-        assert list(store.stale_keys()) == sorted(expected)
-
-    def test_retire_replaces(self, store: ObjectStore) -> None:
-        """Of two retired under one epoch the later remains."""
-        for data in (b"first", b"second"):
-            put(store, KEY, data)
-            store.retire(KEY, 3)
-
-        assert get_stale(store, KEY, 3) == b"second"
-        assert list(store.stale_keys()) == [(KEY, 3)]
-
-    def test_revive(self, store: ObjectStore) -> None:
-        """A revived version is live and still in the stale area."""
-        put(store, KEY, b"data")
-        store.retire(KEY, 3)
-
-        store.revive(KEY, 3)
-
-        assert get(store, KEY) == b"data"
-        assert get_stale(store, KEY, 3) == b"data"
-        store.write(KEY, b"D", offset_bytes=0, durable=True)
-        assert get(store, KEY) == b"Data"
-
-    def test_revive_yields_to_a_live_shard(self, store: ObjectStore) -> None:
-        """Reviving never overwrites what is live."""
-        put(store, KEY, b"old")
-        store.retire(KEY, 3)
-        put(store, KEY, b"newer")
-
-        store.revive(KEY, 3)
-
-        assert get(store, KEY) == b"newer"
-        with pytest.raises(ObjectNotFound):
-            store.revive(KEY, 4)
-
-    def test_retire_after_revive(self, store: ObjectStore) -> None:
-        """A revived shard can be retired again, under the same epoch and under another."""
-        put(store, KEY, b"data")
-        for epoch in (3, 3, 4):
-            store.retire(KEY, epoch)
-            assert not store.exists(KEY), f"epoch {epoch}"
-            assert get_stale(store, KEY, epoch) == b"data"
-            store.revive(KEY, epoch)
-
-    def test_purge_stale(self, store: ObjectStore) -> None:
-        """Purging empties the stale area and touches nothing live, not even what was revived from it."""
-        for key in (KEY, OTHER):
-            put(store, key, b"data")
-            store.retire(key, 3)
-        store.revive(KEY, 3)
-        put(store, INODE, b"live")
-
-        store.purge_stale()
-        store.purge_stale()
-
-        assert list(store.stale_keys()) == []
-        assert list(store.keys()) == [KEY, INODE]
-        assert get(store, KEY) == b"data"
+    # ---- wipe, flush, usage, restart
 
     def test_wipe(self, store: ObjectStore) -> None:
         """After a wipe the store is empty and takes shards as a new one does."""
@@ -509,8 +450,6 @@ class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, Inter
             put(store, key, b"again")
         assert list(store.keys()) == ASSORTED
         store.retire(KEY, 1)
-
-    # ---- flush, usage, restart
 
     def test_sync_skips_what_is_gone(self, store: ObjectStore) -> None:
         """``sync`` takes any iterable, repeated keys and keys that were removed meanwhile."""
@@ -569,127 +508,3 @@ class StoreKit(ChecksumChecks, DiskChecks, ExchangeChecks, IncomingChecks, Inter
 
         assert [disk.path for disk in store.disks()] == [disk.path for disk in before]
         assert get(store, KEY) == b"data"
-
-    # ---- many at once
-
-    def test_different_keys_concurrently(self, store: ObjectStore) -> None:
-        """Threads that work on different shards do not disturb each other."""
-
-        def work(number: int) -> list[ShardKey]:
-            rng = random.Random(number)
-            kept = []
-            for round_number in range(6):
-                key = ShardKey(data_oid(number + 1, round_number), rng.choice((-1, 0, 1)))
-                data = bytearray(rng.randbytes(rng.randrange(1, 40_000)))
-                store.create(key, data, offset_bytes=0, size_bytes=len(data), sparse=False, durable=rng.random() < 0.2)
-                patch = rng.randbytes(rng.randrange(1, 5000))[: len(data)]
-                store.write(key, patch, offset_bytes=0, durable=False)
-                data[: len(patch)] = patch
-                store.sync([key])
-                assert get(store, key) == data
-                assert store.digest(key) == hashlib.sha1(data).digest()
-                if round_number % 3 == 0:
-                    store.remove(key)
-                elif round_number % 3 == 1:
-                    store.retire(key, round_number)
-                    assert get_stale(store, key, round_number) == data
-                else:
-                    kept.append(key)
-            return kept
-
-        with ThreadPoolExecutor(8) as pool:
-            expected = [key for kept in pool.map(work, range(8)) for key in kept]
-
-        assert list(store.keys()) == sorted(expected)
-
-    def test_reading_while_writing(self, store: ObjectStore) -> None:
-        """Readers of a shard that is written and replaced meanwhile see all its bytes and no error."""
-        size = 32 * KiB
-        put(store, KEY, bytes([1]) * size)
-
-        def read(_: int) -> None:
-            for _attempt in range(40):
-                found = get(store, KEY, size)
-                assert len(found) == size
-                assert set(found) <= {1, 2, 3}
-
-        with ThreadPoolExecutor(4) as pool:
-            readers = pool.map(read, range(3))
-            for round_number in range(30):
-                value = bytes([1 + round_number % 3])
-                store.write(KEY, value * 4096, offset_bytes=4096, durable=False)
-                put(store, KEY, value * size)
-            list(readers)
-
-    def test_discard(self, store: ObjectStore) -> None:
-        """A discarded range reads as zeros and nothing else changes; ``blank`` reports when no data is left."""
-        data = content(1, 64 * KiB)
-        put(store, KEY, data)
-
-        store.discard(KEY, offset_bytes=5000, length_bytes=20_000, durable=True)
-
-        assert get(store, KEY) == data[:5000] + bytes(20_000) + data[25_000:]
-        assert not store.blank(KEY)
-        store.discard(KEY, offset_bytes=0, length_bytes=5000, durable=False)
-        store.discard(KEY, offset_bytes=25_000, length_bytes=64 * KiB - 25_000, durable=False)
-        assert store.blank(KEY)
-        store.write(KEY, b"x", offset_bytes=64 * KiB - 1, durable=False)
-        assert not store.blank(KEY)
-        with pytest.raises(ObjectNotFound):
-            store.discard(OTHER, offset_bytes=0, length_bytes=4096, durable=False)
-
-    @pytest.mark.parametrize("seed", range(3))
-    def test_random_operations(self, store_factory: StoreFactory, options: StoreOptions, seed: int) -> None:
-        """Any sequence of operations leaves what a model in memory says, across restarts."""
-        rng = random.Random(seed)
-        keys = [KEY, OTHER, ShardKey(KEY.oid, 0), ShardKey(KEY.oid, 1), INODE]
-        live: dict[ShardKey, bytearray] = {}
-        stale: dict[tuple[ShardKey, int], bytes] = {}
-        store = store_factory(options)
-        for step in range(150):
-            key = rng.choice(keys)
-            action = rng.choice(
-                ("create", "create", "write", "write", "write", "discard", "read", "remove", "retire", "revive")
-            )
-            epoch = rng.randrange(1, 4)
-            durable = rng.random() < 0.05
-            if action == "create":
-                size = rng.randrange(1, 30_000)
-                offset = rng.randrange(0, size)
-                data = rng.randbytes(rng.randrange(0, size - offset + 1))
-                sparse = rng.random() < 0.5
-                store.create(key, data, offset_bytes=offset, size_bytes=size, sparse=sparse, durable=durable)
-                live[key] = bytearray(size)
-                live[key][offset : offset + len(data)] = data
-            elif action == "revive" and (key, epoch) in stale:
-                store.revive(key, epoch)
-                live.setdefault(key, bytearray(stale[key, epoch]))
-                # Whether later writes show through the stale version is left to the store: drop it on both sides.
-                store.purge_stale()
-                stale.clear()
-            elif key in live and action == "write":
-                offset = rng.randrange(0, len(live[key]))
-                data = rng.choice((bytes, rng.randbytes))(rng.randrange(1, len(live[key]) - offset + 1))
-                store.write(key, data, offset_bytes=offset, durable=durable)
-                live[key][offset : offset + len(data)] = data
-            elif key in live and action == "discard":
-                offset = rng.randrange(0, len(live[key]))
-                length = rng.randrange(1, len(live[key]) - offset + 1)
-                store.discard(key, offset_bytes=offset, length_bytes=length, durable=durable)
-                live[key][offset : offset + length] = bytes(length)
-                assert store.blank(key) == (not any(live[key])), f"seed {seed} step {step}"
-            elif key in live and action == "remove":
-                store.remove(key)
-                del live[key]
-            elif key in live and action == "retire":
-                store.retire(key, epoch)
-                stale[key, epoch] = bytes(live.pop(key))
-            elif key in live:
-                assert get(store, key) == live[key], f"seed {seed} step {step}"
-            if step % 60 == 59:
-                store.close()
-                store = store_factory(options)
-
-        assert {key: get(store, key) for key in store.keys()} == live, f"seed {seed}"  # noqa: SIM118
-        assert {(key, epoch): get_stale(store, key, epoch) for key, epoch in store.stale_keys()} == stale
-        store.close()
