@@ -73,8 +73,8 @@ class LocalBackend:
         :param identity: remembers over a restart which disks are in use.
         :param disks_changed: called on the event loop when a disk came or went.
         :param named_classes: as ``SheepConfig.disk_classes``.
-        :param open_packs: opens the engine that takes over from a classic one, and is told whether that is in use.
-            Without it, the engine always stays.
+        :param open_packs: opens the engine that takes over from a classic one. It is told whether that one is in use.
+            Without it, the node never replaces its engine.
         """
         self.storedir = storedir
         self.executor = executor
@@ -101,7 +101,7 @@ class LocalBackend:
         self._set_classes({path: class_of_disk(path, named_classes) for path in self._paths})
 
     def _set_classes(self, classes: Mapping[str, str]) -> None:
-        """Tells the state what the engine can do. Without ``DiskPlacement``, all disks must have one class."""
+        """Publishes the engine's abilities. Without ``DiskPlacement``, all disks must have one class."""
         self._classes = classes
         engine = None if self.store is None else self.store.engine
         self._state.store_shares = None if engine is None else isinstance(engine, BlockSharing)
@@ -230,7 +230,7 @@ class LocalBackend:
         return False
 
     def expect(self, disks: Iterable[str]) -> None:
-        """Counts as failed those of the configured disks that are not in use."""
+        """Records each configured disk that is not in use as failed."""
         used = {os.path.realpath(path) for path in self._paths}
         for path in disks:
             if os.path.realpath(path) not in used:

@@ -58,7 +58,7 @@ def _device_number(path: str) -> str:
 
 
 def device_kind(device: Path) -> str:
-    """The kind of the block device with that directory in sysfs. One that consists of others is like the slowest.
+    """The kind of the block device at this sysfs directory. A stacked device has that of its slowest member.
 
     :raises OSError: there is no such device.
     """

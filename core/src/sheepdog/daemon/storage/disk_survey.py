@@ -229,7 +229,7 @@ class _Comparison:
         return self._refuse(path, "is empty or missing", "Mount it.")
 
     def _is_lenient(self, path: str, expected: DiskRecord) -> bool:
-        """Without a configuration file a sheep starts without a disk, as the original does, unless a mount is gone."""
+        """Whether the sheep may start without the disk: it has no configuration file, and no mount is gone."""
         return self._config.file is None and not _is_unmounted(path, expected)
 
     def _accepted(self, path: str) -> bool:

@@ -85,7 +85,7 @@ class DiskWatch:
         return self._working_s()
 
     async def flush_all(self) -> str:
-        """Probes each disk, or waits for the probe that it has. Returns the directory that has responded last."""
+        """Probes each disk, or waits for its running probe. Returns the directory that has responded last."""
         self._ask(self._timed, TIMED_FILE)
         waiting, last = set(self._timed), ""
         while waiting := waiting & self._timed:

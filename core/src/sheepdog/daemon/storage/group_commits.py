@@ -32,7 +32,7 @@ class GroupCommits:
         spawn: Callable[[AsyncFunction], None],
     ) -> None:
         """
-        :param before: runs first on the thread of each commit, and is told whether that has creations.
+        :param before: runs first on the thread of each commit, and is told whether it creates shards.
         :param failed: handles an error of the store, and gives its result code.
         """
         self._store = store

@@ -48,8 +48,8 @@ class DiskRecord:
 class HostFile:
     """The base directory of a sheep, its address, and the addresses of other members, separated by blanks.
 
-    :param peers: a few, which it tells why it does not start.
-    :param seen: many, among which its cluster driver can look for the cluster.
+    :param peers: a few members, to which the sheep reports why it does not start.
+    :param seen: many members, at which the cluster driver can search for the cluster.
     """
 
     base: str = ""
@@ -116,7 +116,7 @@ def read_host_file(config: SheepConfig) -> HostFile | None:
 
 
 def _build(kind: type[T], found: Any) -> T:  # Any: whatever JSON carries
-    """Unknown keys are skipped, and missing ones have their defaults.
+    """Builds a record from JSON. Unknown keys are skipped, and missing ones get their defaults.
 
     :raises TypeError: a value has the wrong type.
     """

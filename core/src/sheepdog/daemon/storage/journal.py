@@ -68,10 +68,10 @@ class Journal:
     ) -> None:
         """Creates both files, empty except for the undo state in ``left``.
 
-        :param name: of the files.
-        :param synced: entries survive power loss, otherwise the end of the process.
-        :param left: from the replay of the same files.
-        :param flush_marks: see ``small_writes``.
+        :param name: the common beginning of the files' names.
+        :param synced: entries survive power loss. Otherwise they survive only the end of the process.
+        :param left: the state that the replay of the same files has found.
+        :param flush_marks: makes recovery's marks durable.
         :param ends: the record of how far the files reach.
         :raises ConfigError: the directory is missing, or has no space for them.
         """
@@ -120,7 +120,7 @@ class Journal:
 
     @property
     def made(self) -> Journal:
-        """This journal. A ``SmallWriteLog`` creates its own only when it is needed."""
+        """Returns this journal, for the protocol ``Log``. A ``SmallWriteLog`` may have none yet."""
         return self
 
     def _place(self, file: JournalFile) -> int:
@@ -222,7 +222,7 @@ class Journal:
             return freed
 
     def not_yet(self, freed: Iterable[tuple[ShardKey, int]]) -> None:
-        """Has the next ``freed`` return these contents again, because the entries were not written."""
+        """Undoes a call of ``freed`` whose entries were not written, so that the next call returns these again."""
         with self._lock:
             self._undo.freed = [*(self._undo.freed or ()), *freed]
 
@@ -342,7 +342,7 @@ class Journal:
             self._io.release()
 
     def _limit_tail(self, batch: list[JournalEntry]) -> None:
-        """Flushes the marks, so that at most the last ``TAIL_ENTRIES`` entries stand in for unflushed ones."""
+        """Flushes recovery's marks, because a replay restores only those of the last ``TAIL_ENTRIES`` entries."""
         if batch and batch[-1].number - self._marked > TAIL_ENTRIES:
             try:
                 self._flush_marks()
@@ -439,7 +439,7 @@ class Journal:
             return sorted(self._files[self._active].keys)
 
     def _is_hurried(self) -> bool:
-        """Whether the full file is needed soon."""
+        """Whether writers will soon need the full file, so that the cleaner must hurry."""
         file = self._files[self._active]
         return self.failed or not file.room_for(file.size_bytes // 2)
 

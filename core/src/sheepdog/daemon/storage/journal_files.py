@@ -371,7 +371,10 @@ class _Replay:
         self._sparse = sparse
 
     def run(self, entries: Sequence[JournalEntry], kept: Iterable[tuple[ShardKey, int]] = ()) -> int:
-        """:param kept: old contents that a later rollback may need."""
+        """Applies the entries in their order.
+
+        :param kept: old contents that a later rollback may need.
+        """
         if any(not entry.checked for entry in entries):
             # The original does not log the shard index. A node has only one shard of each object.
             self._ec_indexes = {key.oid: key.index for key in self._store.keys() if key.index != REPLICA}  # noqa: SIM118
@@ -469,7 +472,10 @@ class _Replay:
             store.create(key, entry.data, offset_bytes=entry.offset, size_bytes=size, sparse=sparse, durable=False)
 
     def _share(self, key: ShardKey, source: ShardKey) -> None:
-        """A disk commits its changes in order. Unless it has the new replica, the source is still as it was then."""
+        """Replays the creation of a replica that shares the blocks of another one.
+
+        A disk commits its changes in order. If it lacks the new replica, the source has therefore not changed since.
+        """
         if not self._store.exists(key):
             incoming = self._store.receive(key, self._store.size(source), sparse=True)
             try:

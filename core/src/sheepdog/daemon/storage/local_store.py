@@ -37,7 +37,7 @@ F = TypeVar("F", bound=Callable[..., Any])  # Any: each method keeps its own sig
 
 
 def _by(part: str, method: F) -> F:
-    """Lets that part of the store answer a method of the contract. The lookup adds no Python call."""
+    """Forwards a method of ``ObjectStore`` to that part of the store, without adding a Python call."""
     return cast(F, property(attrgetter(f"{part}.{method.__name__}")))
 
 
@@ -84,7 +84,10 @@ class _Unverified:
 
 
 class LocalStore(ObjectStore):
-    """A running sheep has a log. A replay has none yet, and a simulated node may have only an engine."""
+    """Passes each call of ``ObjectStore`` to the log, the added checksums or the engine.
+
+    A running sheep has a log. A replay has none yet, and a simulated node may have only an engine.
+    """
 
     def __init__(self, engine: ObjectStore, checksums: AddedChecksums | None = None) -> None:
         assert checksums is None or checksums.engine is engine, "the checksums belong to another engine"
@@ -120,7 +123,7 @@ class LocalStore(ObjectStore):
         self.log, self._logged = log, log or self.checked
         self.small_writes = log if isinstance(log, UndoLog) else None
         self.direct = self._own if log is None or type(log) is UndoLog else None
-        """The engine, if changes of replicas need nothing but it."""
+        """The engine, if changes of replicas may bypass the log and go straight to it; otherwise ``None``."""
         return self
 
     def with_undo_log(self, log: SmallWriteLog) -> LocalStore:
@@ -128,7 +131,7 @@ class LocalStore(ObjectStore):
         return self.with_log(UndoLog(self.checked, self.engine, log))
 
     def follow(self, lineage: Lineage, disks_for: Callable[[int], tuple[str, ...]]) -> None:
-        """Tells this engine, and a later one, as much about the cluster as it has interfaces for."""
+        """Gives the volumes' lineage and disks to this engine and to later ones, if they have the interfaces."""
         self._cluster = lineage, disks_for
         self._introduce(self.engine)
 
@@ -151,7 +154,7 @@ class LocalStore(ObjectStore):
             self.with_undo_log(self.small_writes.files)
 
     def cover_marks(self, flush_marks: Callable[[], None]) -> bool:
-        """See ``ChecksummedStore``. Returns whether a log stands in for the marks."""
+        """See ``ChecksummedStore``. Returns whether a replay of a log restores recovery's marks."""
         if self.small_writes is not None:
             self.small_writes.flush_marks_with(flush_marks)
         if self.direct is not None:
@@ -159,7 +162,7 @@ class LocalStore(ObjectStore):
         return self.direct is not None or (self.small_writes is not None and self.commits is not None)
 
     def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
-        """After ``try_read_into`` gave ``None``: the open file and the offset that it may have missed in the cache."""
+        """The open file and the offset to prefetch, after ``try_read_into`` has missed the page cache."""
         if self.checksums is not None:
             return self.checksums.place_of(key, offset, length)
         return self.engine.place_of(key, offset, length) if isinstance(self.engine, DirectFiles) else None
@@ -174,7 +177,7 @@ class LocalStore(ObjectStore):
         return filterfalse(self.known, self.keys()) if self._own is None else self._own.unknown_keys()
 
     def read_batch(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
-        """As in ``ChecksummedStore``, for the first keys. The caller reads the others singly, and meets any error."""
+        """As in ``ChecksummedStore``, but may stop early. The caller reads the rest singly, which reports errors."""
         with suppress(StoreError):
             yield from () if self._own is None else self._own.read_batch(keys, bytes_max)
 

@@ -90,7 +90,7 @@ class LogEnds:
         return max(*self._needed, *self._obsolete)
 
     def counts(self, place: int, path: str, placed: Sequence[PlacedEntry]) -> bool:
-        """Whether these entries of a file are to be replayed. Those of an older copy are not.
+        """Whether a replay must apply these entries of a file. It skips those of an outdated copy of the file.
 
         :raises LogDamaged: the file lacks entries.
         """

@@ -35,7 +35,7 @@ _changing = threading.Lock()  # both logs of a node share the file
 
 
 def present_files(base: str) -> str:
-    """For ``HostRecord.files``. A classic node has none, because other programs may change its directory."""
+    """The state files for ``HostRecord.files``. A classic node lists none: other programs may change its directory."""
     names = (MANIFEST, METADATA, RECOVERY_STATE, *NOTES) if os.path.isdir(os.path.join(base, COPIES)) else ()
     return " ".join(name for name in names if os.path.isfile(os.path.join(base, name)))
 
@@ -56,7 +56,7 @@ def _read_json(base: str, name: str) -> object:
 
 
 def open_logs(base: str) -> dict[str, str] | None:
-    """The logs that may have entries: by name their directory, which is empty for the base directory.
+    """Maps the name of each log that may have entries to its directory; ``""`` is the base directory.
 
     Returns ``None`` if the list itself is lost, so that any log may have entries.
 
@@ -83,7 +83,10 @@ def note_log(base: str, name: str, directory: str | None) -> None:
 
 
 def note_journal_place(base: str, directory: str | None) -> None:
-    """Records for ``dog store`` where the journal is, also on a classic node. ``None``: it has no entries elsewhere."""
+    """Records for ``dog store`` where the journal is, also on a classic node.
+
+    ``None`` says that no directory outside the base directory has entries of the journal.
+    """
     try:
         if directory is not None or JOURNAL_PLACE in (open_logs(base) or {}):
             note_log(base, JOURNAL_PLACE, directory)

@@ -60,7 +60,7 @@ class LocalStores:
         """Opens the store of that name as ``first``, and replays the logs into it.
 
         :param disk_config: the config in ``storedir``, or ``None`` before the first format.
-        :param started_ns: since 1970. Object files that another program has changed before lose their checksums.
+        :param started_ns: now, since 1970. Files that another program has changed until now lose their checksums.
         :param mark: durably marks objects whose replicas may differ after a crash (``recovery.notes``).
         :raises ConfigError: the disks cannot be used, or a log cannot be read.
         """
@@ -150,7 +150,7 @@ class LocalStores:
         return self._latest.commits is not None
 
     def _give_up_damaged_logs(self, config: SheepConfig, storedir: StoreDirectory, engine: OrderedCommits) -> None:
-        """Has the engine keep each log of the base directory that lacks entries, so that none of it is replayed."""
+        """Hands each log of the base directory that lacks entries over to the engine, so that it is not replayed."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
         skips = config.journal is not None and config.journal.skip
         if not (skips and is_only_storage_node(storedir)):

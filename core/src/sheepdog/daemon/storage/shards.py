@@ -142,7 +142,10 @@ class Shards(ShardQueues):
     def _read(
         self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, fetched: bool = False
     ) -> None:
-        """:param fetched: the read has waited for ``_prefetch``."""
+        """Reads inline if the bytes are cached, and otherwise through io_uring or a worker thread.
+
+        :param fetched: the read has waited for ``_prefetch``.
+        """
         if fetched and self._gated(key, done):
             return
         view, length = memoryview(buffer), len(buffer)
@@ -168,7 +171,7 @@ class Shards(ShardQueues):
         self.submit(work, done)
 
     def _prefetch(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> bool:
-        """Has the ring bring the bytes into the page cache, and then reads them as any cached ones.
+        """Lets io_uring load the bytes into the page cache, and then reads them as any cached ones.
 
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
@@ -310,7 +313,7 @@ class Shards(ShardQueues):
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
         """Makes a new replica with the blocks of ``source``, if that waits for nothing. ``commit`` has to follow.
 
-        :param summary: that the source must have, or 0.
+        :param summary: the summary of checksums that the source must have, or 0 for any.
         """
         own = self._own
         if own is None or key[1] != REPLICA or key in self._queues or source in self._queues:
@@ -477,11 +480,14 @@ class Shards(ShardQueues):
         self._commits.add(keys, done)
 
     def commit_later(self, key: ShardKey) -> None:
-        """Stands for ``commit`` after a write that the write cache flushes itself."""
+        """Is called in place of ``commit`` after a write that the write cache flushes itself."""
         self._commits.expected.discard(key)
 
     def _before_commit(self, creates: bool) -> None:
-        """On the thread of a group commit. :param creates: the thread makes shards first, which may flush."""
+        """Flushes recovery's notes, on the thread of a group commit.
+
+        :param creates: the thread then creates shards, which may flush their data.
+        """
         if not self._covers_marks or (creates and self._own is None):
             self.before_flush()
         else:

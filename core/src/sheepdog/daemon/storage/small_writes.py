@@ -102,7 +102,7 @@ class SmallWriteLog:
         return made
 
     def _cramped(self) -> bool:
-        """Whether space is too short for a log of replicas, which can do without one."""
+        """Whether space is too short to log the writes to replicas, which do not depend on the log."""
         if self._scarce is None:
             status = os.statvfs(self._directory)
             self._scarce = status.f_bavail * status.f_frsize < ROOM_BYTES
@@ -159,7 +159,7 @@ class UndoLog(CodedLog):
         return len(keys)
 
     def flush_marks_with(self, flush_marks: Callable[[], None]) -> None:
-        """``sync`` calls this whenever the log cannot stand in for the marks."""
+        """Sets the flush of recovery's marks, which ``sync`` calls if a replay could not restore them."""
         self._log.flush_marks = flush_marks
 
     def _logs(self, key: ShardKey) -> bool:
@@ -171,7 +171,7 @@ class UndoLog(CodedLog):
     def void_all(self, keys: Sequence[ShardKey], *, gone: bool = False) -> None:
         """Makes sure that no earlier entry of these shards is replayed over their next change.
 
-        :param gone: their last changes cannot be rolled back any more either.
+        :param gone: also drops their undo records, so that their last changes cannot be rolled back.
         """
         journal = self._log.made
         if journal is None or journal.failed or not keys:

@@ -1,9 +1,9 @@
-"""The base directory of a sheep: PATH on the command line, the lock, config and epoch files, the preferred store.
+"""Parses PATH of the command line, and reads and writes the lock and the state files of a sheep's base directory.
 
 Everything here is synchronous and durable when it returns: a file is written under another name, flushed, renamed, and
 the directory is flushed too. Layouts: docs/reference/on-disk.md.
 
-What stops a start is a ``ConfigError``. Its message may have several lines, each of which is a line of the log.
+Every problem that prevents the start raises ``ConfigError``. Each line of its message becomes a line of the log.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class StorePath:
 
     :param base: where config, epochs, lock, socket and log are.
     :param disks: object directories in the order given; ``base/obj`` alone when PATH had one element.
-    :param listed: disks were given; ``base/obj`` exists then too but holds nothing.
+    :param listed: PATH names disks; ``base/obj`` exists then too but holds nothing.
     """
 
     base: str
@@ -159,7 +159,7 @@ class StoreDirectory:
     def __init__(self, base: str, mode: VnodeMode = VnodeMode.NODE) -> None:
         """
         :param base: absolute path; see ``parse_path`` and ``create_directory``.
-        :param mode: what vnodes belong to: the layout of epoch files.
+        :param mode: whether vnodes belong to nodes or to disks, which decides the layout of epoch files.
         """
         self.base = base
         self._mode = mode
@@ -295,7 +295,7 @@ class StoreDirectory:
     # ---- the volumes this node has heard of
 
     def read_known_volumes(self) -> bytes:
-        """What was written by ``write_known_volumes``, maybe without its end after a crash; empty for nothing."""
+        """The data of ``write_known_volumes``, or no bytes if there is none. A crash may have cut off its end."""
         return self._read_replaceable(_KNOWN_VOLUMES)
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
@@ -313,7 +313,7 @@ class StoreDirectory:
     # ---- what policy bytes mean
 
     def read_codings(self) -> bytes:
-        """What was written by ``write_codings``; empty for nothing."""
+        """The data of ``write_codings``, or no bytes if there is none."""
         return self._read_replaceable("redundancy")
 
     def write_codings(self, data: bytes) -> None:
@@ -321,7 +321,7 @@ class StoreDirectory:
         self._write("redundancy", data)
 
     def read_features(self) -> bytes:
-        """What was written by ``write_features``; empty for nothing."""
+        """The data of ``write_features``, or no bytes if there is none."""
         return self._read_replaceable("features")
 
     def write_features(self, data: bytes) -> None:
@@ -329,7 +329,7 @@ class StoreDirectory:
         self._write("features", data)
 
     def read_settings(self) -> bytes:
-        """What was written by ``write_settings``; empty for nothing."""
+        """The data of ``write_settings``, or no bytes if there is none."""
         return self._read_replaceable("settings")
 
     def write_settings(self, data: bytes) -> None:
@@ -398,7 +398,10 @@ class StoreDirectory:
             raise ConfigError(f"cannot write {os.path.join(self.base, name)}: {error.strerror}") from error
 
     def _protect(self, *, thin: bool) -> None:
-        """Gives each file of a thin node a copy, and restores damaged ones. Other programs may change a classic one."""
+        """Makes a copy of each state file of a thin node, and restores damaged files from their copies.
+
+        A classic node has no copies, because other programs may change its files.
+        """
         copies = os.path.join(self.base, COPIES)
         with suppress(OSError):
             if not thin:

@@ -2,8 +2,8 @@
 
 Each object has one undo *record*, with the shard's bytes from before the last change. The low-water marks of the
 primaries and the recorded decisions distinguish a complete change from an interrupted one (see ``striped_undo``). The
-event loop answers from one instance of this state. A journal has another one, which says what it must keep: when its
-other file takes over, that begins with a ``snapshot``.
+node has two instances of this state. The event loop answers other nodes from one. The journal has the other, and writes
+a ``snapshot`` of it at the start of each file, so that it can empty the previous file.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Record(NamedTuple):
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """Grows with each change of one object."""
+        """A value by which the changes of one object sort from the oldest to the newest."""
         return self.epoch, self.start, self.number & COUNT_MASK
 
     @property
@@ -131,14 +131,14 @@ class CodedChange(NamedTuple):
 
 
 class UndoMemory:
-    """The undo records, and the knowledge of which changes are complete. Not thread-safe."""
+    """The undo records, and the marks that say which changes are complete. Not thread-safe."""
 
     def __init__(self) -> None:
         self.records: dict[int, Record] = {}  # by oid, in the order in which they were added
         self.marks: dict[int, int] = {}  # upper half of a number -> every smaller count is complete
         self.kept: dict[int, int] = {}  # oid -> the last change that was decided to stay
         self.freed: list[tuple[ShardKey, int]] | None = None
-        """If a caller collects them: the old contents that the store has kept for dropped records."""
+        """If a caller sets a list, it gets the old contents of dropped records, which the store may release."""
         self._exchanges: dict[int, None] = {}  # objects whose records are of whole contents
         self._bytes = 0
 
@@ -220,7 +220,10 @@ class UndoMemory:
         return mark is not None and 0 < ((mark - number) & COUNT_MASK) < 0x80000000
 
     def _is_obsolete(self, record: Record) -> bool:
-        """A change whose rollback has failed seems complete as soon as its sender stops waiting for that."""
+        """Whether the record may be dropped.
+
+        It stays during a rollback, because the change seems complete once its sender stops waiting for a failed one.
+        """
         return not record.undoing and self.complete(record.key.oid, record.number)
 
     # ---- in a journal

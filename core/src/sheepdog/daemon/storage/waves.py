@@ -1,4 +1,4 @@
-"""Collects items while the previous ones are being worked on, so that a steady trickle becomes batches."""
+"""Forms batches: the items that arrive while one batch is being processed become the next batch."""
 
 from __future__ import annotations
 

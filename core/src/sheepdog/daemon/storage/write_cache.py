@@ -41,7 +41,7 @@ class IntentFile(Protocol):
     of the file loses none that was durable."""
 
     def read_intents(self) -> bytes:
-        """What was written last; empty if nothing was."""
+        """The data of the last ``write_intents``, or no bytes if there is none."""
 
     def write_intents(self, data: bytes) -> None:
         """Replaces the beginning of the file durably. Blocks.
@@ -56,7 +56,7 @@ class WriteCache:
     def __init__(self, shards: Shards, file: IntentFile, start: int, now: float) -> None:
         """Takes over what the previous process left. Blocks if that one crashed.
 
-        :param start: of this process: a count that has grown since its last one.
+        :param start: a number that grows with each start of the process.
         """
         self._shards = shards
         self._file = file

@@ -1,7 +1,7 @@
-"""What both write logs of the base directory do for erasure-coded shards. ``journal`` has the rules of order.
+"""Logs the changes of erasure-coded shards, so that they can be rolled back. ``journal`` has the rules of order.
 
-``small_writes`` logs only these changes, and ``compat.object_store`` adds those of replicas. Methods that
-``ObjectStore`` has too keep its contract.
+``CodedLog`` is the base class of the logs in the base directory. ``small_writes`` logs only these changes, and
+``compat.object_store`` adds those of replicas. A method with the name of one in ``ObjectStore`` keeps its contract.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class CodedLog:
         self._past_log: dict[ShardKey, object] = {}
         """The shards with changes that are neither logged nor flushed, each with a token of its last change."""
         self._revived: dict[ShardKey, object] = {}
-        """The tokens in ``_past_log`` that only stand for a revival, which ``sync_stale`` makes durable."""
+        """The tokens in ``_past_log`` of shards that were only revived, which ``sync_stale`` makes durable."""
         self.undo_left = journal.undo()  # as the start found them
         journal.serve(self._flush, self._write_out)
 
@@ -93,7 +93,7 @@ class CodedLog:
     # ---- changes that bypass the log
 
     def _logs(self, key: ShardKey) -> bool:
-        """Whether an entry can be all that makes a change of this shard durable."""
+        """Whether a change of this shard may be durable only through its log entry, without a flush of the shard."""
         return True
 
     def _note_past(self, key: ShardKey) -> None:
@@ -104,7 +104,7 @@ class CodedLog:
 
     @contextmanager
     def making(self, keys: Sequence[ShardKey]) -> Iterator[None]:
-        """The caller creates these shards. They may exist after an error, without being durable."""
+        """Wraps the creation of these shards. After an error it records that they may exist and be unflushed."""
         try:
             yield
         except BaseException:
@@ -126,13 +126,16 @@ class CodedLog:
         self._flushed(revived)
 
     def _flush_past(self, keys: Iterable[ShardKey]) -> None:
-        """Flushes those that a crash could undo, because a replay skips the entries of a missing shard."""
+        """Flushes those shards that have unlogged changes, because a replay skips the entries of a missing shard."""
         if self._past_log and (changes := {key: self._past_log.get(key) for key in keys if key in self._past_log}):
             self._checked.sync(changes)
             self._flushed(changes)
 
     def _flushed(self, changes: dict[ShardKey, object]) -> None:
-        """:param changes: the tokens from before the flush, because another change may have come during it."""
+        """Records that the unlogged changes of these shards are durable now.
+
+        :param changes: the tokens from before the flush, because another change may have come during it.
+        """
         with self._past_lock:
             for key, change in changes.items():
                 if change is not None and self._past_log.get(key) is change:
@@ -267,7 +270,7 @@ class CodedLog:
         self._journal.commit()
 
     def drop_undo(self, key: ShardKey) -> None:
-        """Records durably that the last change of the shard has been rolled back, or a start would repeat that."""
+        """Records durably that the shard's last change is rolled back, so that a start does not repeat that."""
         self._journal.drop_undo(key)
         self._journal.commit()
 

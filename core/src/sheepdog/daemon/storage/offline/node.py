@@ -49,7 +49,7 @@ class StoppedNode:
         self.epoch = 0
         self.host: HostRecord | None = None
         self.logs_intact = True
-        """If not, any shard without saved checksums may lack acknowledged writes."""
+        """Whether the logs are intact. If not, any shard without saved checksums may lack acknowledged writes."""
         self.one_age = True
         """The disks and the base directory are from the same moment. If not, the age of a shard is unknown."""
         self._left = Left()
@@ -89,7 +89,7 @@ class StoppedNode:
 
     @property
     def has_crashed(self) -> bool:
-        """It was serving when it ended, or when its directory was copied."""
+        """Whether the node was serving when it ended, or when its directory was copied."""
         return self.host is not None and self.host.ending == CRASHED
 
     def live(self, key: ShardKey) -> ShardVersion | None:
@@ -247,7 +247,7 @@ def _is_disk(path: str) -> bool:
 
 
 def _label(path: str) -> Label:
-    """Its id is empty if the disk has none."""
+    """The label of the disk. Its id is empty if the disk has no label."""
     with suppress(OSError):
         if (label := read_label(path)) is not None:
             return label

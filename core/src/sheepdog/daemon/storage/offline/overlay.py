@@ -15,14 +15,14 @@ from sheepdog.errors import ObjectNotFound
 
 
 class Overlay:
-    """Methods that ``ObjectStore`` has too keep its contract, except that nothing is durable."""
+    """A store over the node's shards. It keeps the contract of ``ObjectStore``, except that nothing is durable."""
 
     log = None
     """As in ``LocalStore``: a rollback is not logged."""
 
     def __init__(self) -> None:
         self.versions: dict[ShardKey, list[ShardVersion]] = {}
-        """For each shard the live version first, if it has one."""
+        """The versions of each shard. The live version comes first, if there is one."""
         self.spares: dict[ShardKey, dict[int, ShardVersion]] = {}
         """The other contents of exchanges, by their numbers as in ``Staged``."""
         self.inodes: dict[ShardKey, int] = {}
