@@ -11,17 +11,18 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.notes import FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, replay
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.strip_memory import Record, StripChange
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
@@ -73,7 +74,7 @@ def test_only_new(node):
     """A creation with that condition replaces no replica, although the event loop could replace a small one."""
     workers, batcher, results = [], Batcher(), []
     executor = SimpleNamespace(submit=lambda work, done: workers.append(lambda: done(None, work())))
-    shards = Shards(node.store, executor, batcher, SystemClock(), None, durable=True, device_failed=lambda _: False)
+    shards = Shards(node.store, executor, batcher, SystemClock(), None, Notes(), ShardObservers(), durable=True)
     with batcher:
         for number in (999, 1):
             shards.create(key(number), 0, b"n" * BLOCK, SIZE, True, lambda got, _: results.append(got), only_new=True)
@@ -256,7 +257,7 @@ UNLOGGED = {
 def keeps_failed_shards():
     """The store keeps a new shard whose commit has failed. The packs remove it, but the log must not rely on that."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(building, "take_back", lambda *_: None)
+        patch.setattr(building, "roll_back", lambda *_: None)
         yield
 
 
@@ -326,7 +327,7 @@ def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatc
         make(store, one)
     if coded:
         record = Record(1, 1, 1, one, ((0, DATA[:3]),), ())
-        assert store.log.write_strips([StripChange(record, 1, ((0, b"new"),))]) == [None]
+        assert store.log.write_coded([CodedChange(record, 1, ((0, b"new"),))]) == [None]
     elif change == "write with -j":
         store.write(one, b"new", offset_bytes=0, durable=True)
     else:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
-from sheepdog.model.policy import data_strips
+from sheepdog.model.policy import data_shards
 from sheepdog.model.vacancies import REPLICAS_MIN
 
 FACTOR = 10  # times as slow as the other nodes
@@ -78,5 +78,5 @@ def obstacle(node: Node, storage: Iterable[Node], policies: Iterable[int]) -> st
     :param policies: of the erasure codes in use.
     """
     left = len({one.zone for one in storage} - {node.zone})
-    needed = max([REPLICAS_MIN, *(data_strips(policy) + 1 for policy in policies if policy)])
+    needed = max([REPLICAS_MIN, *(data_shards(policy) + 1 for policy in policies if policy)])
     return None if left >= needed else f"volumes need {plural(needed, 'other zone')}, and the cluster has {left}"

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepdog.model.node import Node, NodeId
-from sheepdog.model.policy import data_strips, parity_strips
+from sheepdog.model.policy import data_shards, parity_shards
 
 REPLICAS_MIN = 2  # of an object that has as many, so many always serve
 LAYOUT_NODES_MAX = 64  # a layout must fit into a node's greeting, beside the members
@@ -20,7 +20,7 @@ LAYOUT_NODES_MAX = 64  # a layout must fit into a node's greeting, beside the me
 
 def follows_layout(policy: int, zones: int) -> bool:
     """Whether a layout of so many zones places data objects of this policy. D + 1 shards must be left without one."""
-    return zones > 0 if not policy else parity_strips(policy) >= 2 and zones >= data_strips(policy) + 2
+    return zones > 0 if not policy else parity_shards(policy) >= 2 and zones >= data_shards(policy) + 2
 
 
 @dataclass(frozen=True, slots=True)

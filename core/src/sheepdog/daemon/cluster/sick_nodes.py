@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 SICK = "vacancies.sick"
 
-LOOK_S = 0.25  # between two samples of how long requests wait
+SAMPLE_S = 0.25  # between two samples of how long requests wait
 SLOW_S = 0.1
 SAMPLES, SLOW_SAMPLES = 16, 6  # trials begin if so many of the last samples are slow
 TRIALS = 3
@@ -69,7 +69,7 @@ class SickNodes:
 
     def __post_init__(self) -> None:
         self._samples: deque[bool] = deque(maxlen=SAMPLES)
-        self._look_at_s = self._rest_until_s = -math.inf
+        self._sample_at_s = self._rest_until_s = -math.inf
         self._rest_s = REST_S_FIRST
         self._working = False
         self._found: dict[NodeId, tuple[Symptom, float]] = {}  # with the time of the last trial
@@ -104,9 +104,9 @@ class SickNodes:
     def tick(self, now_s: float) -> None:
         """Starts the work that is due. Called from a timer."""
         state = self._state
-        if now_s < self._look_at_s or not state.thin or not state.serving:
+        if now_s < self._sample_at_s or not state.thin or not state.serving:
             return
-        self._look_at_s = now_s + LOOK_S
+        self._sample_at_s = now_s + SAMPLE_S
         self._samples.append(self._waiting_s() > SLOW_S)
         if self._working:
             return
@@ -179,8 +179,8 @@ class SickNodes:
         ]
         if any(one.zone != node.zone for one in away):
             return "a host of another zone does not serve"
-        is_settled = bool(away) or vacancies.is_idle(node_id) or self._backend.recovery.clean_epoch == state.epoch
-        return obstacle(node, serving, state.vdis.policies) if is_settled else "the cluster is recovering"
+        is_recovered = bool(away) or vacancies.is_idle(node_id) or self._backend.recovery.clean_epoch == state.epoch
+        return obstacle(node, serving, state.vdis.policies) if is_recovered else "the cluster is recovering"
 
     async def _review(self) -> None:
         """Lets nodes step aside without a trial, and return after they have passed theirs."""

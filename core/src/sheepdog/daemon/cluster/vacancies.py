@@ -24,7 +24,7 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class VacancyKeeper:
+class LayoutWatch:
     """Proposes the epoch without a layout. Any member may, and only the first proposal for an epoch counts."""
 
     _state: SheepState

@@ -1,18 +1,17 @@
-"""The local store as the data path sees it, with callbacks, ordered changes for each shard, and group commit.
+"""The local store as the data path sees it: reads and changes of shards, with callbacks and group commit.
 
 Work that needs no wait for a disk runs inline on the event loop: all but the largest reads that ``try_read_into``
-answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads. A shard that a worker is changing
-has a queue, where later changes wait in order, so the store sees one writer for each shard. A small durable write
-takes effect in memory at once, and then shares a flush with all that arrive in time (``group_commits``).
+answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads, in order for each shard
+(``shard_queues``). A small durable write takes effect in memory at once, and then shares a flush with all that arrive
+in time (``group_commits``). Logged changes of erasure-coded shards share an append to the log (``coded_batches``).
 """
 
 from __future__ import annotations
 
-import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Protocol
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey, Staged
@@ -20,34 +19,43 @@ from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.spawner import AsyncFunction
-from sheepdog.daemon.runtime.unexpected import failure_result
-from sheepdog.daemon.storage.gathering import Gathering
+from sheepdog.daemon.storage.coded_batches import CodedBatches
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.strip_memory import StripChange
+from sheepdog.daemon.storage.shard_queues import INLINE_BYTES_MAX as INLINE_BYTES_MAX
+from sheepdog.daemon.storage.shard_queues import ShardObservers, ShardQueues
+from sheepdog.daemon.storage.undo_memory import CodedChange
 from sheepdog.daemon.storage.waves import Waves
-from sheepdog.daemon.storage.write_log import StripLog
-from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDamaged, StoreDeviceError, StoreError
+from sheepdog.errors import RequestError, SheepdogError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
-from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, Look
+from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, PathCache
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
-logger = logging.getLogger(__name__)
-
-INLINE_BYTES_MAX = 64 * 1024
-ASIDE_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
-# Limits for the small and the large changes of erasure-coded shards in flight. The journal has room for more than all
-# of them, so no writer with an entry in one of its files waits for that file to be emptied.
-SMALL_BYTES_MAX = 2 << 20
-SMALL_COUNT_MAX = 256
-LARGE_BYTES_MAX = 8 << 20
+THREAD_READ_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
-class Shards:
+class RecoveryNotes(Protocol):
+    """What recovery records about the shards of this node (``recovery.notes``)."""
+
+    @property
+    def removed(self) -> Container[int]:
+        """The objects that have a record of their removal."""
+
+    def forget_removal(self, oid: int) -> None:
+        """Drops that record, because the object is created again."""
+
+    def flush(self) -> None:
+        """Flushes what must be durable before the data is."""
+
+    def flush_but_marks(self) -> None:
+        """As ``flush``, without the marks that can be restored from a write log."""
+
+
+class Shards(ShardQueues):
     """Callback access to one sheep's store. All methods are called on the event loop."""
 
     def __init__(
@@ -57,76 +65,48 @@ class Shards:
         batcher: Batcher,
         clock: Clock,
         spawn: Callable[[AsyncFunction], None],
+        notes: RecoveryNotes,
+        observers: ShardObservers,
         *,
         durable: bool,
         direct: bool = False,
-        device_failed: Callable[[StoreDeviceError], bool],
-        before_flush: Callable[[], None] = lambda: None,
-        before_log: Callable[[], None] = lambda: None,
     ) -> None:
         """Wraps the store. With ``durable``, acknowledged writes survive power loss.
 
         :param direct: the store bypasses the page cache, so no write to a data object may run inline.
-        :param device_failed: is called for each disk error, and returns whether a disk is left for a retry.
-        :param before_flush: flushes what must be durable before the data is.
-        :param before_log: as ``before_flush``, without the marks for which a write log stands in.
         """
-        self.before_flush = before_flush
-        self.before_log = before_log
-        self.replaced: Callable[[], None] = _nothing
-        """Called when the store or its engine has been replaced."""
+        super().__init__(executor, batcher, observers)
+        self._notes = notes
+        self.before_flush, self.before_log = notes.flush, notes.flush_but_marks
         self.durable = durable
-        self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
-        self._batcher = batcher
         self._direct = direct
-        self.replace(store)
-        self.disk_failed = device_failed  # also for errors that are met outside of this class
-        self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
-        self.changed: set[int] = set()
-        """The objects of which a change has begun. ``recovery.change_record`` empties this."""
-        self.written: list[tuple[int, int, int]] | None = None
-        """While it is a list, writes and discards go there in place of ``changed``, with their offset and length."""
+        self._use(store)
         self._commits = GroupCommits(
-            lambda: self.store, self._before_commit, self._failed, executor, batcher, clock, spawn
+            lambda: self.store, self._before_commit, self.failed, executor, batcher, clock, spawn
         )
         self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
-        self._strips: deque[tuple[StripChange, Done]] = deque()
-        self._large_strips: deque[tuple[StripChange, Done]] = deque()
-        self._large_bytes = 0  # of the large changes in flight
-        self._strips_deferred = False  # ``_start_large_strips`` is scheduled
-        self._small_strips = Gathering(self._start_small_strips, batcher, clock, spawn, waits=durable)
-        # Recovery sets these: the gate for shards that must not be used yet, and its notifications.
+        self._coded = CodedBatches(self, executor, batcher, clock, spawn, notes.flush, durable=durable)
         self.gate: Callable[[ShardKey], bool] | None = None
-        self.removed: Callable[[ShardKey], None] = _nothing
-        self.created: Callable[[ShardKey], None] = _nothing
-        self.touched: Callable[[ShardKey], None] = _nothing
-        """Called before a change that may create or remove the live shard."""
-        self.damaged: Callable[[], None] = _nothing
-        """Called when a request has met a disk that waits for its repair."""
-        self.corrupt: Callable[[ShardCorrupt], None] = _note
-        """Called for each shard that a read finds corrupt, also by code that reads the store directly."""
-        self.in_repair: Callable[[ShardKey], bool] = lambda _: False
-        """Whether the shard is corrupt, and another node may still replace it."""
-        self.suspects: Callable[[Collection[ShardKey]], set[ShardKey]] = lambda _: set()
-        """Those of the live shards that are known to be damaged, or that known damage may include. Reads nothing."""
+        """Recovery closes this gate while some shards may have missed changes. It says which ones those are."""
+
+    def _use(self, store: LocalStore) -> None:
+        self.store = store
+        self._engine = store.commits
+        self.log, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
+        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
+        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
 
     def replace(self, store: LocalStore) -> None:
         """Switches to another store or engine (format, conversion). Running work still ends on the old one."""
-        self.store = store
-        self._engine = store.commits
-        self._journaled, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
-        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
-        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
-        self.replaced()
+        self._use(store)
+        self._observers.replaced()
 
-    def busy(self, key: ShardKey) -> bool:
-        """Whether a worker is changing this shard."""
-        return key in self._lanes
-
-    def changing(self) -> list[ShardKey]:
-        """All shards that workers are changing."""
-        return list(self._lanes)
+    def created(self, key: ShardKey) -> None:
+        """Announces the creation of a shard. Code that calls the store directly must call this first."""
+        self.touched.add(key)
+        if key.oid in self._notes.removed:
+            self._notes.forget_removal(key.oid)
 
     def is_gated(self, key: ShardKey) -> bool:
         """Whether the shard may have missed changes, and must not be used until recovery has checked it."""
@@ -146,7 +126,7 @@ class Shards:
         """
         if self.gate is not None and self._gated(key, done):
             return
-        if length < ASIDE_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
+        if length < THREAD_READ_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
             self._read(key, offset, new_buffer(length), done)
             return
         buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
@@ -162,14 +142,17 @@ class Shards:
     def _read(
         self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, fetched: bool = False
     ) -> None:
-        """:param fetched: the read has waited for ``_prefetch``."""
+        """Reads inline if the bytes are cached, and otherwise through io_uring or a worker thread.
+
+        :param fetched: the read has waited for ``_prefetch``.
+        """
         if fetched and self._gated(key, done):
             return
         view, length = memoryview(buffer), len(buffer)
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
         except SheepdogError as error:
-            done(self._failed(error), None)
+            done(self.failed(error), None)
             return
         if count is not None:
             if count < length:
@@ -188,7 +171,7 @@ class Shards:
         self.submit(work, done)
 
     def _prefetch(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> bool:
-        """Has the ring bring the bytes into the page cache, and then reads them as any cached ones.
+        """Lets io_uring load the bytes into the page cache, and then reads them as any cached ones.
 
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
@@ -218,14 +201,14 @@ class Shards:
         else:
             self.commit(key, done)
 
-    def try_write(self, key: ShardKey, offset: int, data: Buffer, look: Look | None = None) -> int | None:
+    def try_write(self, key: ShardKey, offset: int, data: Buffer, path_cache: PathCache | None = None) -> int | None:
         """Writes to an existing shard if that needs no waiting. Otherwise returns ``None``, and ``write`` follows.
 
         This is the fast path without callbacks. If writes are durable, ``commit`` has to follow.
         """
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
-        if len(data) > INLINE_BYTES_MAX or (self._lanes and key in self._lanes) or (self._direct and is_data(key[0])):
+        if len(data) > INLINE_BYTES_MAX or (self._queues and key in self._queues) or (self._direct and is_data(key[0])):
             return None
         write, store = self._write_copy, (key[1] == REPLICA and self._own) or self.store
         if self.written is None:
@@ -233,14 +216,14 @@ class Shards:
         else:
             self.written.append((key[0], offset, len(data)))
         try:
-            written = write is not None and key[1] == REPLICA and write(key, data, offset, look)
+            written = write is not None and key[1] == REPLICA and write(key, data, offset, path_cache)
             if not (written or store.try_write(key, data, offset_bytes=offset)):
                 return None
             if self.durable:
                 self._commits.expected.add(key)
             return 0
         except Exception as error:
-            return self._failed(error)
+            return self.failed(error)
 
     def write_plainly(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """As ``write``, always on a worker thread: the store may have to flush something first."""
@@ -296,14 +279,14 @@ class Shards:
         self.created(key)
         self.changed.add(key[0])
         self._commits.hurry()
-        if not sparse or self._own is None or key[1] != REPLICA or key in self._lanes:
+        if not sparse or self._own is None or key[1] != REPLICA or key in self._queues:
             return None
         if only_new and not self.lacks(key):
             return None
         try:
             made = self._own.try_create(key, data, offset, size)
         except Exception as error:
-            return self._failed(error)
+            return self.failed(error)
         return 0 if made else None
 
     def create_waiting(
@@ -330,10 +313,10 @@ class Shards:
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
         """Makes a new replica with the blocks of ``source``, if that waits for nothing. ``commit`` has to follow.
 
-        :param summary: that the source must have, or 0.
+        :param summary: the summary of checksums that the source must have, or 0 for any.
         """
         own = self._own
-        if own is None or key[1] != REPLICA or key in self._lanes or source in self._lanes:
+        if own is None or key[1] != REPLICA or key in self._queues or source in self._queues:
             return False
         self.changed.add(key[0])
         self._commits.hurry()
@@ -351,7 +334,7 @@ class Shards:
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
-        return self._engine is not None and key not in self._lanes and self._engine.lacks(key)
+        return self._engine is not None and key not in self._queues and self._engine.lacks(key)
 
     def create_from(self, key: ShardKey, content: Callable[[], Buffer], sparse: bool, done: Done) -> None:
         """As ``create``, with all the bytes that ``content()`` returns on a worker thread."""
@@ -382,7 +365,8 @@ class Shards:
 
     def remove(self, key: ShardKey, done: Done) -> None:
         """Removes the shard. The result is NO_OBJ if there was none."""
-        self.removed(key)
+        self.touched.add(key)
+        self._observers.removed(key)
         store, durable, before_flush = self.store, self.durable, self.before_flush
 
         def work() -> None:
@@ -398,12 +382,13 @@ class Shards:
         """Removes the shards. Those that no worker is changing share a thread and a commit with other batches."""
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
-            (busy if key in self._lanes else free).append(key)
+            (busy if key in self._queues else free).append(key)
         ended = collect(len(busy) + 1, lambda result: done(result, None))
         for key in free:
-            self.removed(key)
+            self.touched.add(key)
+            self._observers.removed(key)
             self.changed.add(key[0])
-            self._lanes[key] = deque()
+            self._queues[key] = deque()
         for key in busy:
             self.remove(key, lambda result, _: ended(0 if result == Result.NO_OBJ else result))
         self._removals.add((free, ended))
@@ -421,91 +406,15 @@ class Shards:
         def finished(result: int, _: object) -> None:
             end()
             for key in keys:
-                self._leave_lane(key)
+                self.leave_queue(key)
             for _, ended in batches:
                 ended(result)
 
         self.submit(work, finished)
 
-    def run(self, key: ShardKey, work: Work, done: Done) -> None:
-        """Runs ``work()`` on a worker thread, in the shard's queue."""
-        self.touched(key)
-        self._change(key, work, done)
-
-    def occupy(self, key: ShardKey, start: Callable[[Done], None], done: Done, *, alters: bool = True) -> None:
-        """Queues a change of several steps, which begins with ``start(finish)`` and ends with ``finish``.
-
-        :param alters: the content may become one that the object has not had before.
-        """
-
-        def finish(result: int, value: Any) -> None:  # Any: the value of the change
-            with self._batcher:
-                self._leave_lane(key)
-                done(result, value)
-
-        if alters:
-            self.changed.add(key[0])
-        lane = self._lanes.get(key)
-        if lane is not None:
-            lane.append(lambda: start(finish))
-            return
-        self._lanes[key] = deque()
-        start(finish)
-
-    def run_each(self, keys: Iterable[ShardKey], work: Callable[[list[ShardKey]], object], done: Done) -> None:
-        """Runs ``work(some)`` in the queues of the shards: once for all idle ones, and once for each busy one."""
-        free, busy = list[ShardKey](), list[ShardKey]()
-        for key in dict.fromkeys(keys):
-            self.touched(key)
-            (busy if key in self._lanes else free).append(key)
-        ended = collect(len(busy) + 1, lambda result: done(result, None))
-        self._lanes.update((key, deque()) for key in free)
-        for key in busy:
-            self._change(key, partial(work, [key]), lambda result, _: ended(result))
-
-        def finished(result: int, _: object) -> None:
-            for key in free:
-                self._leave_lane(key)
-            ended(result)
-
-        self.submit(partial(work, free), finished)
-
-    # ---- inside
-
-    def _change(self, key: ShardKey, work: Work, done: Done, span: tuple[int, int] | None = None) -> None:
-        """:param span: the offset and the length of all that it changes."""
-        if self.written is None or span is None:
-            self.changed.add(key[0])
-        else:
-            self.written.append((key[0], *span))
-        lane = self._lanes.get(key)
-        if lane is not None:
-            lane.append(lambda: self._start_change(key, work, done))
-            return
-        self._lanes[key] = deque()
-        self._start_change(key, work, done)
-
-    def _start_change(self, key: ShardKey, work: Work, done: Done) -> None:
-        def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
-            with self._batcher:
-                self._leave_lane(key)
-                result = 0 if error is None else self._failed(error)
-                if isinstance(error, ShardCorrupt) and key.index == REPLICA and self.in_repair(key):
-                    result = Result.NETWORK_ERROR  # a write to a part of a bad block can succeed after the repair
-                done(result, value)
-
-        self._executor.submit(work, finished)
-
-    def _leave_lane(self, key: ShardKey) -> None:
-        lane = self._lanes[key]
-        if lane:
-            lane.popleft()()
-        else:
-            del self._lanes[key]
-
     # ---- erasure-coded shards
 
-    def write_strip(self, change: StripChange, done: Done) -> None:
+    def write_coded(self, change: CodedChange, done: Done) -> None:
         """Writes to an erasure-coded shard. With a log, the write can be rolled back even after a crash."""
         key = change.record.key
         if self.gate is not None and self._gated(key, done):
@@ -514,17 +423,17 @@ class Shards:
             self.changed.add(key[0])
         else:
             self.written += [(key[0], offset, len(data)) for offset, data in change.pieces or ((0, b""),)]
-        store, lane = self._journaled, self._lanes.get(key)
+        store, queue = self.log, self._queues.get(key)
         if store is None:
             self._write_pieces(change, done)
-        elif lane is not None:
-            lane.append(lambda: self._add_strip(change, done))
+        elif queue is not None:
+            queue.append(lambda: self._coded.add(change, done))
         elif change.staged is not None and store.ready_for((change,)):  # these come one by one, and share nothing
-            (failure,) = store.write_strips((change,))
-            done(self._failed(failure) if failure else 0, None)
+            (failure,) = store.write_coded((change,))
+            done(self.failed(failure) if failure else 0, None)
         else:
-            self._lanes[key] = deque()
-            self._add_strip(change, done)
+            self._queues[key] = deque()
+            self._coded.add(change, done)
 
     def stage(self, key: ShardKey, data: Buffer, done: Callable[[Staged | None], None]) -> None:
         """Stages ``data`` as the shard's next content, if it has the shard's size and the store supports that.
@@ -542,7 +451,7 @@ class Shards:
 
         self._executor.submit(partial(store.stage, key, data, durable=durable), finished)
 
-    def _write_pieces(self, change: StripChange, done: Done) -> None:
+    def _write_pieces(self, change: CodedChange, done: Done) -> None:
         key = change.record.key
         if len(change.pieces) == 1:
             ((offset, data),) = change.pieces
@@ -563,81 +472,7 @@ class Shards:
 
         self._change(key, work, done)
 
-    def _add_strip(self, change: StripChange, done: Done) -> None:
-        """Schedules a change that is at the head of its shard's queue."""
-        if change.size_bytes <= INLINE_BYTES_MAX:
-            self._strips.append((change, done))
-            self._small_strips.add()
-        else:
-            self._large_strips.append((change, done))
-            self._start_large_strips_soon()
-
-    def _start_large_strips_soon(self) -> None:
-        if not self._strips_deferred:
-            self._strips_deferred = True
-            self._batcher.defer(self._start_large_strips)
-
-    def _start_large_strips(self) -> None:
-        """Starts the waiting large changes, each on a thread of its own."""
-        self._strips_deferred = False
-        while self._large_strips:
-            size = self._large_strips[0][0].size_bytes
-            if self._large_bytes and self._large_bytes + size > LARGE_BYTES_MAX:
-                break
-            self._large_bytes += size
-            self._submit_strips([self._large_strips.popleft()])
-
-    def _start_small_strips(self) -> int:
-        """Starts the next batch of small changes, and returns its size. One batch runs at a time."""
-        batch: list[tuple[StripChange, Done]] = []
-        size = 0
-        while self._strips and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
-            batch.append(self._strips.popleft())
-            size += batch[-1][0].size_bytes
-        store = self._journaled
-        assert store is not None, "the store in use changes to one of the same kind"
-        changes = [change for change, _ in batch]
-        if store.ready_for(changes):
-            results = store.write_strips(changes)
-            # Deferred to the end of the pass, because the caller counts these as in flight now.
-            self._batcher.defer(lambda: self._strips_written(batch, None, results))
-        else:
-            self._submit_strips(batch)
-        return len(batch)
-
-    def _submit_strips(self, batch: list[tuple[StripChange, Done]]) -> None:
-        store = self._journaled
-        assert store is not None, "the store in use changes to one of the same kind"
-        changes = [change for change, _ in batch]
-
-        self._executor.submit(partial(self._write_strips, store, changes), partial(self._strips_written, batch))
-
-    def _write_strips(self, store: StripLog, changes: list[StripChange]) -> list[StoreError | None]:
-        if self.durable:
-            self.before_flush()
-        return store.write_strips(changes)
-
-    def _strips_written(self, batch: list[tuple[StripChange, Done]], error: Exception | None, results: Any) -> None:
-        with self._batcher:
-            size = batch[0][0].size_bytes
-            if size <= INLINE_BYTES_MAX:
-                self._small_strips.ended()
-            else:
-                self._large_bytes -= size
-                self._start_large_strips_soon()
-            for position, (change, done) in enumerate(batch):
-                failure = error or results[position]
-                self._leave_lane(change.record.key)
-                done(self._failed(failure) if failure else 0, None)
-
-    def submit(self, work: Work, done: Done) -> None:
-        """Runs ``work()`` on a worker thread, outside of any shard's queue."""
-
-        def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
-            with self._batcher:
-                done(0 if error is None else self._failed(error), value)
-
-        self._executor.submit(work, finished)
+    # ---- commits
 
     def commit(self, key: ShardKey, done: Done) -> None:
         """Calls ``done(result, None)`` when all writes to the shard so far are durable. Flushes are shared."""
@@ -648,31 +483,15 @@ class Shards:
         self._commits.add(keys, done)
 
     def commit_later(self, key: ShardKey) -> None:
-        """Stands for ``commit`` after a write that the write cache flushes itself."""
+        """Is called in place of ``commit`` after a write that the write cache flushes itself."""
         self._commits.expected.discard(key)
 
     def _before_commit(self, creates: bool) -> None:
-        """On the thread of a group commit. :param creates: the thread makes shards first, which may flush."""
+        """Flushes recovery's notes, on the thread of a group commit.
+
+        :param creates: the thread then creates shards, which may flush their data.
+        """
         if not self._covers_marks or (creates and self._own is None):
             self.before_flush()
         else:
             self.before_log()
-
-    def _failed(self, error: Exception) -> int:
-        if isinstance(error, StoreDeviceError):
-            # A retry always helps: without its last disk this node leaves, and other nodes have the data.
-            self.disk_failed(error)
-            return Result.NETWORK_ERROR
-        if isinstance(error, ShardCorrupt):
-            self.corrupt(error)
-        elif isinstance(error, StoreDamaged):
-            self.damaged()
-        return failure_result(error, "a call of the store")
-
-
-def _note(error: ShardCorrupt) -> None:
-    logger.error("%s", error)
-
-
-def _nothing(*_: object) -> None:
-    """The default of a callback."""

@@ -1,9 +1,9 @@
-"""The base directory of a sheep: PATH on the command line, the lock, config and epoch files, the preferred store.
+"""Parses PATH of the command line, and reads and writes the lock and the state files of a sheep's base directory.
 
 Everything here is synchronous and durable when it returns: a file is written under another name, flushed, renamed, and
 the directory is flushed too. Layouts: docs/reference/on-disk.md.
 
-What stops a start is a ``ConfigError``. Its message may have several lines, each of which is a line of the log.
+Every problem that prevents the start raises ``ConfigError``. Each line of its message becomes a line of the log.
 """
 
 from __future__ import annotations
@@ -22,7 +22,14 @@ from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.own_space import reserved_bytes
 from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
 from sheepdog.errors import ConfigError, ProtocolError
-from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
+from sheepdog.model.clusterinfo import (
+    ClusterFlag,
+    DiskConfig,
+    OtherLayout,
+    mode_of_flags,
+    pack_store_name,
+    unpack_store_name,
+)
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
@@ -64,7 +71,7 @@ class StorePath:
 
     :param base: where config, epochs, lock, socket and log are.
     :param disks: object directories in the order given; ``base/obj`` alone when PATH had one element.
-    :param listed: disks were given; ``base/obj`` exists then too but holds nothing.
+    :param listed: PATH names disks; ``base/obj`` exists then too but holds nothing.
     """
 
     base: str
@@ -152,7 +159,7 @@ class StoreDirectory:
     def __init__(self, base: str, mode: VnodeMode = VnodeMode.NODE) -> None:
         """
         :param base: absolute path; see ``parse_path`` and ``create_directory``.
-        :param mode: what vnodes belong to: the layout of epoch files.
+        :param mode: whether vnodes belong to nodes or to disks, which decides the layout of epoch files.
         """
         self.base = base
         self._mode = mode
@@ -233,10 +240,8 @@ class StoreDirectory:
             return None  # the original, too, takes an empty file for none
         try:
             return DiskConfig.unpack(raw)
-        except ConfigError as error:
-            if "not compatible" in str(error):
-                raise ConfigError(f"{error}\n{UPGRADE_OFF_LINE if upgrade else UPGRADE_HINT}") from error
-            raise
+        except OtherLayout as error:
+            raise ConfigError(f"{error}\n{UPGRADE_OFF_LINE if upgrade else UPGRADE_HINT}") from error
 
     def write_config(self, config: DiskConfig) -> None:
         """Replaces the config file."""
@@ -292,7 +297,7 @@ class StoreDirectory:
     # ---- the volumes this node has heard of
 
     def read_known_volumes(self) -> bytes:
-        """What was written by ``write_known_volumes``, maybe without its end after a crash; empty for nothing."""
+        """The data of ``write_known_volumes``, or no bytes if there is none. A crash may have cut off its end."""
         return self._read_replaceable(_KNOWN_VOLUMES)
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
@@ -310,7 +315,7 @@ class StoreDirectory:
     # ---- what policy bytes mean
 
     def read_codings(self) -> bytes:
-        """What was written by ``write_codings``; empty for nothing."""
+        """The data of ``write_codings``, or no bytes if there is none."""
         return self._read_replaceable("redundancy")
 
     def write_codings(self, data: bytes) -> None:
@@ -318,7 +323,7 @@ class StoreDirectory:
         self._write("redundancy", data)
 
     def read_features(self) -> bytes:
-        """What was written by ``write_features``; empty for nothing."""
+        """The data of ``write_features``, or no bytes if there is none."""
         return self._read_replaceable("features")
 
     def write_features(self, data: bytes) -> None:
@@ -326,7 +331,7 @@ class StoreDirectory:
         self._write("features", data)
 
     def read_settings(self) -> bytes:
-        """What was written by ``write_settings``; empty for nothing."""
+        """The data of ``write_settings``, or no bytes if there is none."""
         return self._read_replaceable("settings")
 
     def write_settings(self, data: bytes) -> None:
@@ -395,7 +400,10 @@ class StoreDirectory:
             raise ConfigError(f"cannot write {os.path.join(self.base, name)}: {error.strerror}") from error
 
     def _protect(self, *, thin: bool) -> None:
-        """Gives each file of a thin node a copy, and restores damaged ones. Other programs may change a classic one."""
+        """Makes a copy of each state file of a thin node, and restores damaged files from their copies.
+
+        A classic node has no copies, because other programs may change its files.
+        """
         copies = os.path.join(self.base, COPIES)
         with suppress(OSError):
             if not thin:

@@ -43,9 +43,16 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of, version_named
+from sheepdog.daemon.compat.object_store.checksum_names import (
+    FORMER_STALE_DIRECTORY,
+    STALE_DIRECTORY,
+    FormerNames,
+    name_of,
+    version_named,
+)
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.reserve import Reserve
@@ -54,7 +61,6 @@ logger = logging.getLogger(__name__)
 
 DIRECTORY = "sums"
 STATE_FILE = "state"
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 # The space and the inodes to leave free on the file system of the base directory, which also has the epoch log and
 # perhaps the objects. On a small file system, a tenth is left free.
@@ -103,7 +109,7 @@ class ChecksumFiles:
         self._config = os.path.join(base, "config")
         self.durable = durable
         self.started_ns = started_ns
-        self._boot_id = boot_id if boot_id is not None else _boot_id()
+        self._boot_id = boot_id if boot_id is not None else linux.boot_id()
         self._unflushed: set[str] = set()  # directories with removals that may not survive power loss
         self._noting = threading.Lock()  # guards ``_unflushed``; held briefly
         self._flushing = threading.Lock()
@@ -113,7 +119,7 @@ class ChecksumFiles:
         self.was_removed = not os.path.lexists(self._root)
         """The directory did not exist. An operator removes it to make the node trust whatever is on its disks."""
         try:
-            os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
+            os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
         self.generation = 0
@@ -215,7 +221,7 @@ class ChecksumFiles:
             path = os.path.join(self._root, name)
             if os.path.isdir(path):
                 shutil.rmtree(path, ignore_errors=True)
-        os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
+        os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
 
     # ---- one shard
 
@@ -325,7 +331,7 @@ class ChecksumFiles:
 
     def drop_stale(self) -> None:
         """Removes the files of all stale versions."""
-        for directory in (os.path.join(self._root, ASIDE), os.path.join(self._root, FORMER_ASIDE)):
+        for directory in (os.path.join(self._root, STALE_DIRECTORY), os.path.join(self._root, FORMER_STALE_DIRECTORY)):
             with suppress(OSError):
                 for name in os.listdir(directory):
                     remove_path(os.path.join(directory, name))
@@ -349,7 +355,7 @@ class ChecksumFiles:
             self.flush()
             self.in_use = False
             with suppress(OSError):
-                for name in set(os.listdir(self._root)) - {ASIDE}:
+                for name in set(os.listdir(self._root)) - {STALE_DIRECTORY}:
                     with suppress(OSError):
                         os.rmdir(os.path.join(self._root, name))
 
@@ -397,7 +403,7 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
 def stored_generation(base: str) -> int:
     """The generation of a stopped node's checksum files; 0 if they cannot be trusted."""
     state = _read_state(os.path.join(base, DIRECTORY, STATE_FILE))
-    return state["own"] if state is not None and (state["durable"] or state["boot"] == _boot_id()) else 0
+    return state["own"] if state is not None and (state["durable"] or state["boot"] == linux.boot_id()) else 0
 
 
 def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
@@ -466,11 +472,3 @@ def _trouble(error: OSError, what: str) -> StoreError:
 
 def _check(head: bytes, body: memoryview) -> int:
     return xxh3_64_intdigest(body, xxh3_64_intdigest(head))
-
-
-def _boot_id() -> str:
-    try:
-        with open(BOOT_ID, encoding="ascii") as file:
-            return file.read().strip()
-    except OSError:  # every start counts as one after a power loss
-        return secrets.token_hex(16)
