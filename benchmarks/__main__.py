@@ -38,6 +38,8 @@ from .sites import parse_systems, remove_sites
 
 MAIN_DEFAULTS = {"systems": "disk,ceph", "wide_size": main_table.WIDE_MIB, "keep": None, "no_restart": False}
 CODED = ["-c", "2:1"]
+DISRUPTED = (("4 hosts", 4, 1, ()), ("3 hosts", 3, 0, ()), ("4 hosts, 2:2", 4, 0, ("-c", "2:2")))
+"""The name of each cluster, its members, its spare hosts and the options of its volume."""
 VOLUME_OPTIONS = {
     "encrypted volume": ["--encrypted"],
     "erasure code 2:1": CODED,
@@ -135,13 +137,17 @@ class Bench:
         return absence.measure_absence(self.sheepdog(Checkout(), host_count=absence.HOSTS), self.size_bytes)
 
     def disruptions(self) -> str:
-        """a guest's rate during a reboot, a rebuild, a join and packet loss, with degraded writes"""
-        lines = []
-        for count, spare in ((4, 1), (3, 0)):
+        """a guest's rate during a reboot, a rebuild, a join and packet loss, and during a reboot in Ceph"""
+        ceph.check_installed()
+        lines, size, seconds = [], self.size_bytes, self.plan.seconds
+        for name, count, spare, options in DISRUPTED:
             cluster = self.sheepdog(Checkout(), host_count=count + spare, spare=spare)
-            lines += disruptions.measure_disruptions(cluster, self.size_bytes, self.plan.seconds)
+            lines += disruptions.of_sheepdog(cluster, size, seconds, options).lines(name)
             cluster.stop()
-        return markdown(["hosts", "event", "guest's rate", "seconds"], lines, 2)
+        directory = self.directory()
+        theirs = ceph.Ceph(self.stack.enter_context(hosts(4)), directory, size)
+        lines += disruptions.of_ceph(theirs, size, seconds).lines("Ceph, 4 hosts")
+        return markdown(["cluster", "event", "guest's rate", "seconds"], lines, 2)
 
     def snapshots(self) -> str:
         """reads of a volume with 100 snapshots, relative to one without any"""

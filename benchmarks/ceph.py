@@ -67,7 +67,7 @@ class Ceph(Cluster):
     def __init__(self, network: Network, directory: Path, volume_bytes: int, system: Path | None = None) -> None:
         super().__init__(network, directory)
         disks, directory = directory, system or directory
-        self._config = directory / "ceph.conf"
+        self._config, self.log = directory / "ceph.conf", directory / "run/cluster.log"
         fsid, host, disk_bytes = uuid.uuid4(), network.host(0), volume_bytes + 3 * GiB
         monitor = f"[v2:{host}:3300/0]"
         self._config.write_text(
@@ -106,6 +106,10 @@ class Ceph(Cluster):
         # The daemon forks, and would keep a pipe open.
         if subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=False).returncode:
             raise BenchmarkError(f"{program} did not start")
+
+    def restart(self, index: int) -> None:
+        """Starts the OSD of a host again."""
+        self._start(index, "ceph-osd", str(index))
 
     def stop(self) -> None:
         for index in reversed(range(self.network.count)):  # an OSD tells the monitor that it ends

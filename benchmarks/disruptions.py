@@ -1,7 +1,7 @@
-"""What a guest notices of a reboot, a rebuild, a join and a lossy link, in a cluster with degraded writes.
+"""What a guest notices of a reboot, a rebuild, a join and a lossy link, and of a reboot in Ceph.
 
-The guest runs on the first host, and writes 4 KiB at a time all over a full volume with three replicas. The last host
-has the fault. Each rate is relative to the mean of those before and after all events.
+The guest runs on the first host, and writes 4 KiB at a time all over a full volume. The last host has the fault. Each
+rate is relative to the mean of those before and after all events.
 """
 
 from __future__ import annotations
@@ -9,96 +9,131 @@ from __future__ import annotations
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from sheepdog.testing.processes.network import Packets
 
-from .fio import Volume
+from .ceph import Ceph
+from .fio import Cluster, Volume
 from .product import Sheepdog
 from .programs import TIMEOUT_S, kill_host, received_bytes, wait_for
 from .rows import FIO_ROWS, significant
 from .space import BLOCK_BYTES
 
 GUEST = FIO_ROWS[0]
-COPIES = 3
 DETECTION_S = 30  # after which a lossy host should no longer slow the guest down
-CLEAN = "all nodes are recovered"
+LEFT, LAYOUT, CLEAN = "members=", "replicas stay on", "all nodes are recovered"
 
+Action = Callable[[], object]
 Window = tuple[float, float]
 
 
-def measure_disruptions(cluster: Sheepdog, size_bytes: int, seconds: float) -> list[list[str]]:
-    """The lines of the table: the hosts, the event, the guest's rate in percent, and the event's duration."""
-    volume, hosts = Volume(cluster, "bench", size_bytes), len(cluster.members)
-    last, windows = hosts - 1, dict[str, Window]()
-    cluster.dog("cluster", "degraded-writes", "on")
+class Run:
+    """The events of one guest's run.
 
-    def during(action: Callable[[], object]) -> Window:
-        begin = time.time()
+    :param log: of the cluster. The run reads that, because a command would take CPU time from the guest.
+    """
+
+    def __init__(self, cluster: Cluster, log: Path, seconds: float) -> None:
+        self._cluster, self._log, self._seconds = cluster, log, seconds
+        self._usual: list[Window] = []
+        self._windows: dict[str, Window] = {}
+        self._reboot, self._moved_bytes = (0.0, 0.0), 0
+        self._writes: list[float] = []
+
+    def until_logged(self, text: str, action: Action = lambda: None) -> None:
+        known = self._log.stat().st_size
         action()
+        wait_for(lambda: text.encode() in self._log.read_bytes()[known:], f"the log does not say '{text}'")
+
+    def measure(self, event: str, until: str = "") -> None:
+        """Measures until the log has that text, or else for the usual time."""
+        self._windows[event] = self._window(until)
+
+    def _window(self, until: str = "") -> Window:
+        begin = time.time()
+        if until:
+            self.until_logged(until)
+        else:
+            time.sleep(self._seconds)
         return begin, time.time()
 
-    def until_logged(text: str, action: Callable[[], object] = lambda: None) -> None:
-        """Reads the log, because ``dog`` would take CPU time from the guest."""
-        log = cluster.data_directory(0) / "sheep.log"
-        known = log.stat().st_size
-        action()
-        wait_for(lambda: text.encode() in log.read_bytes()[known:], f"the log does not say '{text}'")
+    def take_down(self, host: int, logged: str) -> None:
+        self.until_logged(logged, partial(kill_host, self._cluster.network, host, signal.SIGTERM))
 
-    def steadily() -> Window:
-        return during(lambda: time.sleep(seconds))
+    def reboot(self, host: int, start: Action, left: str, back: str, clean: str) -> None:
+        """The texts are what the log says after each step."""
+        before, began = received_bytes(self._cluster.network), time.time()
+        self.take_down(host, left)
+        self.measure("a host is away")
+        self.until_logged(back, start)
+        self.measure("it catches up", clean)
+        self._reboot, self._moved_bytes = (began, time.time()), received_bytes(self._cluster.network) - before
 
-    with _guest(cluster, volume.name, size_bytes) as writes:
-        time.sleep(seconds / 2)
-        usual = [steadily()]
-        before, left_s = received_bytes(cluster.network), time.time()
-        until_logged("members=", lambda: kill_host(cluster.network, last, signal.SIGTERM))
-        windows["a host is away"] = steadily()
-        until_logged("replicas stay on", lambda: cluster.restart(last))
-        windows["it catches up"] = during(lambda: until_logged(CLEAN))
-        moved, reboot = received_bytes(cluster.network) - before, (left_s, time.time())
-        if hosts > COPIES:
-            until_logged("members=", lambda: kill_host(cluster.network, last, signal.SIGTERM))
+    @contextmanager
+    def guest(self, volume: Volume) -> Iterator[None]:
+        """Runs fio. The cluster must be healthy at both ends of the block."""
+        prefix = self._cluster.directory / "guest"
+        fio = self._cluster.fio_command(volume.name, volume.size_bytes, GUEST, TIMEOUT_S)
+        command = [*fio, f"--write_lat_log={prefix}", "--log_unix_epoch=1"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stdin=subprocess.DEVNULL) as guest:
+            try:
+                time.sleep(self._seconds / 2)
+                self._usual.append(self._window())
+                yield
+                self._usual.append(self._window())
+            finally:
+                guest.send_signal(signal.SIGINT)
+        lines = Path(f"{prefix}_clat.1.log").read_text().splitlines()
+        self._writes = [int(line.partition(",")[0]) / 1e3 for line in lines]
+
+    def lines(self, name: str) -> list[list[str]]:
+        """The lines of the table: the cluster, the event, the guest's rate in percent, and the event's duration."""
+
+        def count(window: Window) -> int:
+            return sum(window[0] <= one < window[1] for one in self._writes)
+
+        def rate(*some: Window) -> float:
+            return sum(map(count, some)) / sum(end - begin for begin, end in some)
+
+        lines = [
+            [name, event, f"{100 * rate(one) / rate(*self._usual):.0f} %", significant(one[1] - one[0])]
+            for event, one in self._windows.items()
+        ]
+        times = significant(self._moved_bytes / BLOCK_BYTES / count(self._reboot))
+        lines.insert(2, [name, "bytes moved for the reboot, times those written", times, ""])
+        return lines
+
+
+def of_sheepdog(cluster: Sheepdog, size_bytes: int, seconds: float, options: Sequence[str] = ()) -> Run:
+    """A cluster with a spare host also gets the other events.
+
+    :param options: of the volume.
+    """
+    run, hosts = Run(cluster, cluster.data_directory(0) / "sheep.log", seconds), len(cluster.members)
+    last = hosts - 1
+    with run.guest(Volume(cluster, "bench", size_bytes, options)):
+        run.reboot(last, partial(cluster.restart, last), LEFT, LAYOUT, CLEAN)
+        if hosts < cluster.network.count:
+            run.take_down(last, LEFT)
             cluster.dog("node", "maintenance", cluster.network.host(last), "off")
-            windows["a rebuild"] = during(lambda: until_logged(CLEAN))
-            until_logged("replicas stay on", lambda: cluster.join(hosts))
-            windows["a join"] = during(lambda: until_logged(CLEAN))
+            run.measure("a rebuild", CLEAN)
+            run.until_logged(LAYOUT, partial(cluster.join, hosts))
+            run.measure("a join", CLEAN)
             cluster.network.drop(Packets(target=hosts, percent=20), Packets(source=hosts, percent=20))
             time.sleep(DETECTION_S)
-            windows[f"{DETECTION_S} s after a host began to lose 20 % of its packets"] = steadily()
+            run.measure(f"{DETECTION_S} s after a host began to lose 20 % of its packets")
             cluster.network.drop()
         cluster.wait_healthy(pause_s=2)
-        usual.append(steadily())
-
-    def count(window: Window) -> int:
-        return sum(window[0] <= one < window[1] for one in writes)
-
-    def rate(*some: Window) -> float:
-        return sum(map(count, some)) / sum(end - begin for begin, end in some)
-
-    lines = [
-        [name, f"{100 * rate(one) / rate(*usual):.0f} %", significant(one[1] - one[0])] for name, one in windows.items()
-    ]
-    lines.insert(
-        2, ["bytes moved for the reboot, times those written", significant(moved / BLOCK_BYTES / count(reboot)), ""]
-    )
-    return [[str(hosts), *line] for line in lines]
+    return run
 
 
-@contextmanager
-def _guest(cluster: Sheepdog, volume: str, size_bytes: int) -> Iterator[list[float]]:
-    """Runs fio. After the block, the list has the time at which each write has ended."""
-    writes, prefix = list[float](), cluster.directory / "guest"
-    command = [
-        *cluster.fio_command(volume, size_bytes, GUEST, TIMEOUT_S),
-        f"--write_lat_log={prefix}",
-        "--log_unix_epoch=1",
-    ]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stdin=subprocess.DEVNULL) as guest:
-        try:
-            yield writes
-        finally:
-            guest.send_signal(signal.SIGINT)
-    writes += (int(line.partition(",")[0]) / 1e3 for line in Path(f"{prefix}_clat.1.log").read_text().splitlines())
+def of_ceph(cluster: Ceph, size_bytes: int, seconds: float) -> Run:
+    """Ceph logs the end of its recovery up to 5 s late."""
+    run, last = Run(cluster, cluster.log, seconds), cluster.network.count - 1
+    with run.guest(Volume(cluster, "bench", size_bytes)):
+        run.reboot(last, partial(cluster.restart, last), "(OSD_DOWN)", " boot", "cleared: PG_DEGRADED")
+    return run

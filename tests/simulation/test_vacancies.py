@@ -476,3 +476,23 @@ def test_a_source_dies_with_a_write_that_no_other_has(on_disk, held, lone_write,
         await disk.check()
 
     on_disk(scenario, copies=copies)
+
+
+def test_a_vacant_shard_is_not_decoded_during_a_write(on_disk):
+    """The guest reads one unit of each stripe while it writes the other."""
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await disk.has_layout()
+
+        async def read(index):
+            for _ in range(3):
+                assert await disk.guest.read(index * MiB + FIRST) == disk.content[index, 0]
+                await trio.sleep(0.0003)
+
+        for index in [*range(OBJECTS)] * 2:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(disk.write, index, 1)
+                nursery.start_soon(read, index)
+
+    on_disk(scenario, copies="2:2")

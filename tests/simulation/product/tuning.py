@@ -86,5 +86,7 @@ def tune(plan):
     for name in ("keep_freed", "keep_started", "give_back"):
         _replace(process, name, lambda: None)
     _replace(process, "LoopWatch", NoLoopWatch)
+    _replace(process, "shortages", lambda *_: [])
+    _replace(tcp, "is_reserved", lambda _: False)
     _replace(tcp, "cut", lambda _: None)
     _replace(huge_pages._supply, "plenty", lambda: False)

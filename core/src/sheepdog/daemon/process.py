@@ -120,10 +120,11 @@ async def _run_sheep(
     directories = FileIdentity(config, storedir, found)
     if not config.gateway:
         config = replace(config, disks=found.paths)
+    storedir.reserve.hold_inodes()
     storedir.prepare()
     if check_history(storedir, found.host, accepted=found.accepted):
         directories.disk_lost = directories.disk_outdated = True
-    notes = FileNotes(config.base)
+    notes = FileNotes(config.base, storedir.reserve)
     identity = node_id(config, driver)
     disk_config = storedir.read_config(upgrade=config.upgrade)
     _check_start(config, storedir, disk_config, identity)

@@ -30,29 +30,23 @@ INODES = 32  # each epoch keeps two, and any other file needs one for a moment
 
 T = TypeVar("T")
 
-_inodes: dict[tuple[int, str], list[int]] = {}  # by process and directory, the descriptors of the files without a name
-
 
 class Reserve:
-    """The reserve of one directory. All instances for that directory share it."""
+    """The reserve of one directory. All instances for that directory share its space, but not its inodes."""
 
     def __init__(self, base: str) -> None:
         self._base = base
         self._path = os.path.join(base, RESERVE_FILE)
+        self._inodes: list[int] | None = None  # the descriptors of the files without a name
 
     def hold_inodes(self) -> None:
-        """Makes ``fill`` reserve inodes too, until ``release_inodes``."""
-        _inodes[os.getpid(), self._base] = []
-
-    def release_inodes(self) -> None:
-        """Undoes ``hold_inodes``."""
-        for fd in _inodes.pop((os.getpid(), self._base), ()):
-            os.close(fd)
+        """Makes ``fill`` reserve inodes too, until the process ends."""
+        self._inodes = []
 
     def fill(self) -> None:
         """Restores the full size, unless that would take the last space of the file system."""
         with suppress(OSError):
-            held = _inodes.get((os.getpid(), self._base))
+            held = self._inodes
             while held is not None and len(held) < INODES and os.statvfs(self._base).f_favail > INODES:
                 held.append(os.open(self._base, os.O_TMPFILE | os.O_WRONLY, 0o600))
         with suppress(OSError):
@@ -76,9 +70,9 @@ class Reserve:
         return has_spare
 
     def _give_inode(self) -> bool:
-        with suppress(OSError, LookupError):
-            if not os.statvfs(self._base).f_favail:
-                os.close(_inodes[os.getpid(), self._base].pop())
+        with suppress(OSError, IndexError):
+            if (held := self._inodes) and not os.statvfs(self._base).f_favail:
+                os.close(held.pop())
                 return True
         return False
 

@@ -83,7 +83,7 @@ class Striped:
 
     def _read(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone, *, compute: bool) -> None:
         unit = placement.unit_bytes
-        if not unit or len(placement.positions) < placement.copies or not 0 < length <= unit - offset % unit:
+        if not unit or placement.short or not 0 < length <= unit - offset % unit:
             _StripedRead(self, oid, offset, length, placement, done, compute=compute).start()
             return
         (part,) = placement.scheme.plan_read(offset, length, range(placement.copies)) or ()
@@ -162,8 +162,10 @@ class Striped:
         self._read(oid, offset, length, placement, done, compute=True)
 
     def read_shard(self, oid: int, part: ShardRange, placement: Placement, done: Callable[[int, Any], None]) -> None:
-        """Reads a range of one shard from its node."""
-        node = placement.positions[part.index]
+        """Reads a range of one shard from its node. The shard of a vacant position is missing."""
+        if (node := placement.positions.get(part.index)) is None:
+            done(Result.NO_OBJ, None)
+            return
         if node == self._state.me.id and self._shards is not None:
             if self.undo.is_half_way(oid):
                 done(Result.NETWORK_ERROR, None)
@@ -523,6 +525,7 @@ class _StripedRead:
         "_bad",
         "_compute",
         "_done",
+        "_indexes",
         "_left",
         "_length",
         "_offset",
@@ -554,10 +557,12 @@ class _StripedRead:
         self._parts: dict[ShardRange, Buffer] = {}
         self._bad: dict[int, int] = {}  # shard index -> result of the failed read
         self._left = 0
+        # A vacant position is tried like any other, because only an exclusive change may decode its shard.
+        self._indexes = placement.positions if compute else range(max(placement.positions, default=-1) + 1)
 
     def start(self) -> None:
         scheme = self._placement.scheme
-        available = [index for index in self._placement.positions if index not in self._bad]
+        available = [index for index in self._indexes if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None:
             reasons = [reason for reason in self._bad.values() if reason != Result.NO_OBJ]
@@ -593,7 +598,7 @@ class _StripedRead:
         if self._left:
             return
         scheme = self._placement.scheme
-        available = [index for index in self._placement.positions if index not in self._bad]
+        available = [index for index in self._indexes if index not in self._bad]
         plan = scheme.plan_read(self._offset, self._length, available)
         if plan is None or any(part not in self._parts for part in plan):
             self.start()

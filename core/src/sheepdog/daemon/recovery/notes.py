@@ -207,8 +207,11 @@ def read_marks(base: str) -> frozenset[int] | None:
 class FileNotes(Notes):
     """The state of recovery in files of a node's base directory."""
 
-    def __init__(self, base: str) -> None:
-        """Reads the files of an earlier process. A damaged file counts as absent."""
+    def __init__(self, base: str, reserve: Reserve | None = None) -> None:
+        """Reads the files of an earlier process. A damaged file counts as absent.
+
+        :param reserve: the one that holds the directory's inodes.
+        """
         super().__init__()
         self._base = base
         self._path = os.path.join(base, RECOVERY_STATE)
@@ -216,7 +219,7 @@ class FileNotes(Notes):
         self._counts = [0, 0]
         self._turns = self._flushed_turns = 0
         self.progress = read_progress(base)
-        self._reserve = Reserve(base)
+        self._reserve = reserve or Reserve(base)
         self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
         self._intents_path = os.path.join(base, INTENTS_FILE)

@@ -165,7 +165,7 @@ class StoreDirectory:
         self._mode = mode
         self._epochs = os.path.join(base, "epoch")
         self._lock_fd = -1
-        self._reserve = Reserve(base)
+        self.reserve = Reserve(base)
         self._config_lock = threading.Lock()  # held while the config file is replaced
         self.config_follows: Callable[[os.stat_result], None] = _nothing
         """Called before the config file is replaced, with the status of the new one."""
@@ -194,12 +194,10 @@ class StoreDirectory:
                 raise ConfigError(f"another sheep daemon is using {self.base}\n{failed}") from error
             raise ConfigError(f"unable to get lock {path} ({error.strerror})\n{failed}") from error
         self._lock_fd = fd
-        self._reserve.hold_inodes()
 
     def unlock(self) -> None:
         """Releases the lock, if it is held. The file stays."""
         if self._lock_fd >= 0:
-            self._reserve.release_inodes()
             os.close(self._lock_fd)
             self._lock_fd = -1
 
@@ -218,7 +216,7 @@ class StoreDirectory:
                 if name.endswith(TEMPORARY):
                     with suppress(OSError):
                         os.unlink(os.path.join(directory, name))
-        self._reserve.fill()
+        self.reserve.fill()
         with suppress(ConfigError):
             if (config := self.read_config()) is not None:
                 self._protect(thin=bool(config.flags & ClusterFlag.THIN))
@@ -281,7 +279,7 @@ class StoreDirectory:
 
     def write_epoch(self, epoch: int, record: EpochRecord) -> None:
         """Writes the file of that epoch."""
-        self._reserve.fill()  # it may have been used up, and there may be space again
+        self.reserve.fill()  # it may have been used up, and there may be space again
         self._write(_epoch_name(epoch), record.pack(self._mode))
 
     def remove_epochs(self, after: int = 0) -> None:
@@ -354,7 +352,7 @@ class StoreDirectory:
     def write_metadata(self, data: bytes, *, more: bool) -> None:
         """Durably appends ``data`` to the metadata log (``more``), or replaces the log with it."""
         try:
-            self._reserve.use(lambda: write_log(self.base, _METADATA, data, more=more))
+            self.reserve.use(lambda: write_log(self.base, _METADATA, data, more=more))
         except OSError as error:
             spoil_log(self.base, _METADATA)
             raise ConfigError(f"cannot write {os.path.join(self.base, _METADATA)}: {error.strerror}") from error
@@ -395,7 +393,7 @@ class StoreDirectory:
     def _write(self, name: str, data: bytes) -> None:
         follows = self.config_follows if name == _CONFIG else None
         try:
-            self._reserve.use(lambda: write_state_file(self.base, name, data, follows=follows))
+            self.reserve.use(lambda: write_state_file(self.base, name, data, follows=follows))
         except OSError as error:
             raise ConfigError(f"cannot write {os.path.join(self.base, name)}: {error.strerror}") from error
 
