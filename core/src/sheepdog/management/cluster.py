@@ -61,8 +61,10 @@ class ClusterOperations(Operations):
         """Sends a management command that a module has declared, and returns its answer.
 
         :raises SheepTooOld: the node does not have that module.
+        :raises NotPermitted: the caller is a tenant, and the module has not opened the command to tenants.
         """
-        return await self._order(command)
+        await self._check_tenants()
+        return await self._scoped_order(command)
 
 
 def _node(row: Fields) -> Node:
