@@ -1,4 +1,4 @@
-"""Our modules declare their own tables. Core names their subjects only where a node or a client has no module."""
+"""Our modules declare their own tables. Core names their subjects only for the reasons that are listed here."""
 
 import ast
 import re
@@ -18,39 +18,51 @@ OWNERS = {
     name: module
     for name, value in vars(settings).items()
     for module, released in RELEASED.items()
-    if name.isupper() and value in (*released.tables, *released.side_tables)
+    if name.isupper() and value in released.subjects
 }
 """The module of each constant in ``model.settings`` that names one of its subjects."""
 
-# The files of core that name a subject, and the modules concerned. Add nothing here: use ``context.table``.
+# The files of core that name a subject, and the modules concerned. Add nothing here: extend ``ModuleContext``.
 KEEP_RELEASED_NAMES = {
-    "model/modules.py": "hosts moves schedules trash",
-    "model/setting_texts.py": "hosts moves schedules trash",  # what the command ``set`` accepts
-    "management/schedules.py": "schedules",
-    "management/trash.py": "trash",
-    "client/backups.py": "schedules",
-    "client/filling.py": "schedules",
+    "model/settings.py": "hosts moves schedules trash",  # it is ``sheepdog.modules.subjects``
+    "model/modules.py": "hosts moves schedules trash",  # the stored names, which a node without the module protects
+    "model/setting_texts.py": "schedules",  # clients send schedules with the command ``set``
+    "management/schedules.py": "schedules",  # the management API reads and writes these rows
+    "management/trash.py": "trash",  # the management API reads these rows
+    "client/backups.py": "schedules",  # the client library leaves a schedule out of a copy
+    "client/filling.py": "schedules",  # the client library gives a restored volume its schedule
 }
-APPLY_ORDERED_CHANGES = {  # every member must get the same rows, whatever its release and its modules
-    "daemon/compat/release_1_2/merged_settings.py": "trash",
-    "daemon/metadata/rows.py": "trash",
-    "daemon/metadata/settings.py": "schedules",
+READ_RELEASE_1_2 = {
+    "daemon/compat/release_1_2/merged_settings.py": "trash",  # that release has the kept settings in a table
 }
-ANSWER_WITHOUT_THE_MODULE = {  # scopes, quotas, listings and placement must not depend on which node decides
-    "daemon/admin/hosts/class_maps.py": "hosts",
-    "daemon/census/service.py": "trash",
-    "daemon/management/details.py": "moves",
-    "daemon/management/holdings.py": "trash",
-    "daemon/management/listing.py": "trash",
-    "daemon/management/shares.py": "moves schedules trash",
-    "daemon/management/tenant_facts.py": "schedules",
-    "daemon/management/tenants.py": "moves schedules trash",
-    "daemon/management/terms.py": "schedules trash",
+# Each member computes these rows itself when it applies a broadcast, and release 1.3 does so without a module. If the
+# rules were in a module, a member that lacks it would store other rows, and could bring them back after an outage.
+APPLY_BROADCASTS = {
+    "daemon/metadata/rows.py": "trash",  # the settings of a volume in the trash outlast its name
+    "daemon/metadata/settings.py": "schedules",  # a schedule by pattern does not follow a volume of the same name
+}
+
+# What the daemon imports from the modules' formats in ``model``.
+FORMATS = {f"sheepdog.model.{name}" for name in ("trash", "schedule", "reshaping")}
+IMPORT_FORMATS = {
+    # Every node refuses the names and tags that a release has reserved.
+    "catalog/commands.py": "check_not_reserved",
+    "management/creation.py": "check_not_reserved",
+    "management/holdings.py": "time_of",
+    # The released ``Catalog.orders`` takes a schedule.
+    "control.py": "Schedule",
+    "management/terms.py": "Schedule",
+    # Every member stages shards for ``Placement.recode``, also one without the module.
+    "management/scheme_switch.py": "Pass replicas_between",
+    "recovery/staging.py": "Pass",
+    # See above.
+    "compat/release_1_2/merged_settings.py": "setting_key",
+    "metadata/settings.py": "is_selector",
 }
 
 
 def modules_named(source):
-    """The modules of which the source imports or uses a subject."""
+    """The modules of which the source defines, imports or uses a subject."""
     if not re.search("|".join(OWNERS), source):
         return set()
     names = set()
@@ -59,6 +71,10 @@ def modules_named(source):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith(("settings", "subjects")):
             names.add(node.attr)
+        elif isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant):
+            names.update(
+                name for name in map(ast.unparse, node.targets) if vars(settings).get(name) == node.value.value
+            )
     return {OWNERS[name] for name in names & OWNERS.keys()}
 
 
@@ -70,7 +86,26 @@ def test_core_names_only_the_listed_subjects():
         if (modules := modules_named(path.read_text(encoding="utf-8")))
     }
 
-    assert found == KEEP_RELEASED_NAMES | APPLY_ORDERED_CHANGES | ANSWER_WITHOUT_THE_MODULE
+    assert found == KEEP_RELEASED_NAMES | READ_RELEASE_1_2 | APPLY_BROADCASTS
+
+
+def formats_imported(source):
+    """The names that the source imports from ``FORMATS``, or these modules themselves."""
+    if not re.search("trash|schedule|reshaping", source):
+        return []
+    imports = (node for node in ast.walk(syntax.parse(source)) if isinstance(node, ast.ImportFrom))
+    return [one.name for node in imports for one in node.names if FORMATS & {node.module, f"{node.module}.{one.name}"}]
+
+
+def test_the_daemon_imports_only_the_listed_formats():
+    """A file can depend on a module's records without naming their subject."""
+    found = {
+        path.relative_to(CORE / "daemon").as_posix(): " ".join(sorted(names))
+        for path in (CORE / "daemon").rglob("*.py")
+        if (names := formats_imported(path.read_text(encoding="utf-8")))
+    }
+
+    assert found == IMPORT_FORMATS
 
 
 def test_the_loader_names_no_module():

@@ -162,6 +162,27 @@ def test_refusals():
     run(scenario)
 
 
+def test_a_leaving_disk_does_not_count():
+    """A node leaves its class while a module takes its only disk of that class out of use, and then returns."""
+    leaving = []
+
+    def load(context):
+        context.member.add_leaving_disks(lambda: context.member.disks() if context.state.me.id.text in leaving else ())
+
+    async def scenario(simulation):
+        site = await ClassSite(simulation).build(4)
+        await site.down(3)
+        site.nodes[3].modules = {"leaving": load}
+        await site.up(3)
+
+        for names, count in (([site.nodes[3].address], 3), ([], 4)):
+            leaving[:] = names
+            await trio.sleep(5)
+            assert len(site.nodes[0].sheep.state.ring.classes.sizes["ssd"]) == count
+
+    run(scenario)
+
+
 def test_a_classic_cluster_has_no_classes():
     """Its placement is the original's, whatever its disks are."""
 

@@ -7,15 +7,23 @@ from importlib.resources import files
 import pytest
 import trio
 
-from sheepdog.client.management import JobFailed, NotPermitted, Scope, SheepTooOld
+from sheepdog.client.management import (
+    JobFailed,
+    NotPermitted,
+    QuotaExceeded,
+    Scope,
+    SheepTooOld,
+    VdiExists,
+    VdiNotFound,
+)
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError
 from sheepdog.model.schedule import Schedule
-from sheepdog.modules import TextFormat
+from sheepdog.modules import Change, Charge, Kind, TenantUsage, TextFormat, Trashed, Work, pack_numbers, subjects
 from sheepdog.plugins import installed_modules
 from sheepdog.wire import commands
 
 from .guests import BLOCK, MiB
-from .managing import api, read, write
+from .managing import api, read, refused, with_token, write
 from .operations import run
 from .outages import Scene
 
@@ -132,20 +140,118 @@ def test_a_node_without_the_modules():
         bare, name = api(simulation, 0), simulation.nodes[0].address
         await write(simulation, "disk", 0, b"d" * BLOCK)
 
-        for refused, module in (
+        for call, module in (
             (lambda: bare.delete_volume("disk"), "trash"),
             (lambda: bare.flatten_volume("disk"), "moves"),
             (lambda: bare.node_states(), "hosts"),
             (lambda: bare.send_command(commands.Set(changes=[["schedule", b"disk", HOURLY, None]])), "schedules"),
         ):
             with pytest.raises((RequestError, InvalidParameters), match=f"pip install sheepdog-module-{module}"):
-                await refused()
+                await call()
         with pytest.raises(SheepTooOld):
             await bare.send_command(Later(volume="disk", tag="t"))
         assert await read(simulation, "disk", 0, BLOCK) == b"d" * BLOCK
         assert [text for severity, text in await findings(one) if severity] == [
             f"the cluster uses the module {module}, which {name} lacks" for module in ("sample", "trash")
         ]
+
+    run(scenario, setup="init")
+
+
+def test_the_trash_on_a_node_without_the_module():
+    """The node hides the volumes in the trash, counts them against a quota, and keeps their names from other tenants.
+
+    It deletes none of them, and does not answer a tenant as if the trash were empty.
+    """
+
+    async def scenario(simulation):
+        one, scope = await cluster(simulation, installed_modules()), Scope(labels={"team": "t"}, quota_bytes=3 * MiB)
+        await one.set_trash_retention(3600)
+        gone = await api(simulation, 1, scope).create_volume("gone", 2 * MiB)
+        await one.delete_volume(gone)
+        await restart_with(simulation, 0, {})
+        tenant = api(simulation, 0, scope)
+
+        assert (await api(simulation, 0).list_snapshots(), await tenant.held_bytes()) == ([], 2 * MiB)
+        await refused(QuotaExceeded, tenant.create_volume("large", 2 * MiB))
+        await refused(VdiExists, api(simulation, 0, Scope(labels={"team": "u"})).create_volume("gone", MiB))
+        await tenant.create_volume("small", MiB)
+        for call in (tenant.list_trash, lambda: tenant.purge_volume(gone)):
+            with pytest.raises((RequestError, InvalidParameters), match="pip install sheepdog-module-trash"):
+                await call()
+        assert (await api(simulation, 1, scope).restore_volume(gone)).labels == {"team": "t"}
+
+    run(scenario, setup="init")
+
+
+class Archive(commands.OfVolume):
+    do = "archive-volume"
+
+
+def archive_module(context):
+    """A third party's module that retains volumes under names of its own, and serves tenants."""
+    volumes = context.table("volumes", TextFormat(Trashed.pack, Trashed.unpack))
+    notes = context.table("notes", TextFormat(str, str))
+
+    async def check(lock, scope, command):
+        await context.tenants.lookup(lock, scope, command.name)
+
+    async def archive(command):
+        async with context.lock() as lock:
+            vid, header = (await context.catalog.lookup(lock, command.name)).found()
+            identity = context.tables.text(subjects.IDENTITY, command.name)
+            key, record = identity.encode(), Trashed(identity, command.name.decode(), header.vdi_size, 1, 1, vid)
+            found_by = Change(subjects.RENAMED, b".archive-" + key, pack_numbers([vid]))
+            await context.tables.change([volumes.change(key, record), notes.change(command.name, "note"), found_by])
+            await context.catalog.retire(lock, vid, command.name, found_by.name, 1)
+        return {}
+
+    async def usage(scope, names):
+        return TenantUsage(jobs=sum(scope.allows_name(key.decode()) for key in notes.rows))
+
+    context.add_command(Archive, archive)
+    context.catalog.add_retained(volumes, b".archive-", lambda identity, subject: None)
+    context.tenants.allow(Archive, check, Charge.ALL)
+    context.tenants.show(notes, lambda scope, key: scope.allows_name(key.decode()))
+    context.tenants.add_usage(usage)
+
+
+def test_a_third_party_retains_volumes_and_serves_tenants():
+    """Its volumes are hidden and counted as those in the trash are. A tenant reaches only what the module opens."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {"archive": archive_module})
+        tenant = await with_token(simulation, "t", prefix="t-", quota_bytes=3 * MiB)
+        await tenant.create_volume("t-a", 2 * MiB)
+        await refused(VdiNotFound, tenant.send_command(Archive(name=b"disk")))
+        await tenant.send_command(Archive(name=b"t-a"))
+        await one.send_command(Archive(name=b"disk"))
+        rows = (await tenant.send_command(commands.Settings(subject="module:archive")))["settings"]
+        share = (await tenant.send_command(commands.Share()))["share"]
+
+        assert (await one.list_volumes(), await one.list_snapshots(), await tenant.held_bytes()) == ([], [], 2 * MiB)
+        assert ([name for name, _, _ in rows], share["volumes"][0], share["jobs"][0]) == ([b"notes/t-a"], 1, 1)
+
+    run(scenario, setup="init")
+
+
+def test_the_jobs_of_a_volume():
+    """The details of a volume list a job of any kind that is ``of_volumes``, and only that volume's tenant sees it."""
+
+    class Checks(Kind):
+        name, at_once, of_volumes = "check", 0, True
+
+        def wanted(self):
+            return [Work("check-1", "a check", volume=b"disk")]
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {"checks": lambda context: context.jobs.add(Checks())})
+        await one.create_volume("other", MiB)
+
+        for name, expected in (("disk", ["check-1"]), ("other", [])):
+            assert [job.id for job in (await one.volume_details(name)).jobs] == expected
+            answer = await api(simulation, 2, Scope(prefix=name)).send_command(commands.Jobs(outcomes=True))
+            assert [job["id"] for job in answer["jobs"]] == expected
 
     run(scenario, setup="init")
 

@@ -11,7 +11,9 @@ from sheepdog.contracts.modules.context import ClusterView, Finding, ModuleConte
 from sheepdog.contracts.modules.hosts import Awaited, Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs, Kind, Progress, Records, Work
 from sheepdog.contracts.modules.tables import Table, Tables, TextFormat, TextTable
-from sheepdog.contracts.modules.volumes import Catalog, HeldLock, KnownVids, ListedVdi, Placement, Sizes
+from sheepdog.contracts.modules.tenants import Charge, Tenants, TenantUsage
+from sheepdog.contracts.modules.volumes import Catalog, DeletedVolume, HeldLock, KnownVids, ListedVdi, Placement, Sizes
+from sheepdog.management.errors import NotPermitted
 from sheepdog.model import hosts as host_rules
 from sheepdog.model import labels
 from sheepdog.model import schedule as schedule_rules
@@ -55,10 +57,12 @@ __all__ = [
     "Awaited",
     "Catalog",
     "Change",
+    "Charge",
     "ClusterFlag",
     "ClusterView",
     "Command",
     "CopyPolicy",
+    "DeletedVolume",
     "Feature",
     "Finding",
     "HeldLock",
@@ -76,6 +80,7 @@ __all__ = [
     "Member",
     "ModuleContext",
     "NodeState",
+    "NotPermitted",
     "Outcome",
     "Placement",
     "Progress",
@@ -91,6 +96,8 @@ __all__ = [
     "Table",
     "Tables",
     "TenantHosts",
+    "TenantUsage",
+    "Tenants",
     "TextFormat",
     "TextTable",
     "Trashed",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from sheepdog.contracts.cluster import ClusterDriver
@@ -32,6 +32,7 @@ from sheepdog.daemon.catalog.interface import VolumeContents
 from sheepdog.daemon.catalog.locks import Locks
 from sheepdog.daemon.catalog.object_search import ObjectSearch
 from sheepdog.daemon.catalog.renames import Renames
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
@@ -64,6 +65,7 @@ from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.job_commands import JobCommands
 from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.module_rules import ModuleRules
 from sheepdog.daemon.management.orders import ManagedOrders
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.daemon.management.shares import Shares
@@ -76,6 +78,7 @@ from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.modules.loading import Context, Hooks, Modules, RunDog
 from sheepdog.daemon.modules.operations import NodeCatalog, NodeMember, NodePlacement
+from sheepdog.daemon.modules.tenants import NodeTenants
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
@@ -224,6 +227,7 @@ class Control:
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
         self.absence = Absence(state, self.membership)
+        self._retained = RetainedVolumes()
 
     def _make_admin(self) -> None:
         state, spawn, data, clock = self.state, self._spawn, self._data, self._services.clock
@@ -241,7 +245,7 @@ class Control:
         self.volumes = VolumeControl(self.vdis, self.locks, self.headers, self.commands, clock)
         self.space = Space(state, backend, data.objects, peers, clock, spawn)
         self.censuses = Censuses(
-            state, self.membership, self.settings, backend, data.inventory, peers, self._services, spawn
+            state, self.membership, self._retained, backend, data.inventory, peers, self._services, spawn
         )
         self.commands.add(commands.Census, self.censuses.command)
 
@@ -255,7 +259,8 @@ class Control:
         capacity = ClusterCapacity(
             state, self.membership, self._surveyor, self.volumes.list_vdis, backend.executor, spawn
         )
-        maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
+        self._leaving_disks: list[Callable[[], Collection[str]]] = []
+        maps = ClassMaps(state, self.membership, self._leaving_disks, backend, spawn)
         self._room = Room(
             state, self._surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor,
             self._services.clock,
@@ -280,18 +285,21 @@ class Control:
             self.state, self.membership, clock, self.health, self._rows, self.headers, self.vdis, self.absence,
             self.space, self.censuses,
         )  # fmt: skip
-        self._listing = Listing(self.vdis, self.headers, data.keys, data.contents)
-        holdings, self.terms = Holdings(self.vdis, self._listing), Terms(self.vdis, self._listing, clock)
-        shares, inheritance = Shares(self.vdis, self._listing, self.terms, clock), Inheritance(self.vdis, self._listing)
+        retained, rules = self._retained, ModuleRules()
+        self._listing = listing = Listing(self.vdis, self.headers, data.keys, retained, data.contents)
+        holdings, self.terms = Holdings(self.vdis, listing, retained), Terms(self.vdis, listing, retained, clock)
+        shares = Shares(self.vdis, listing, self.terms, retained, rules, clock)
+        inheritance = Inheritance(self.vdis, listing)
+        self._tenants_of_modules = NodeTenants(self.vdis, listing, self.terms, shares, rules)
         self._tenants: Tenants = Tenants(
-            self.vdis, self.commands, self.attachments, self._listing, holdings, self.terms, shares, inheritance,
-            self.features, clock,
+            self.vdis, self.commands, self.attachments, listing, holdings, self.terms, shares, inheritance, rules,
+            self.jobs, self.features, clock,
         )  # fmt: skip
         creation = Creation(
             self.vdis, self.commands, self._listing, holdings, self.terms, shares, inheritance, data.contents,
             self._services.random,
         )  # fmt: skip
-        self.health.sources.append(TenantFacts(self.vdis, self._listing, self.terms, shares, clock, self._spawn).facts)
+        self.health.sources.append(TenantFacts(self.vdis, listing, self.terms, shares, rules, clock, self._spawn).facts)
         status = Status(self.vdis, self.overview, peers)
         add(commands.Describe, self._listing.describe)
         add(commands.List, self._listing.page)
@@ -313,17 +321,22 @@ class Control:
             add(commands.Stage, data.staging.stage)
             add(commands.Staged, data.staging.lacking)
             add(commands.StageShard, data.staging.receive)
-        add(commands.Details, Details(self.vdis, self.censuses, self.space.figures).details)
+        add(commands.Details, Details(self.vdis, self.censuses, self.space.figures, self.jobs).details)
         self.channel = LocalChannel(self.commands, self._services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
 
     def _make_modules(self) -> None:
         options, clock = self._options, self._services.clock
+        catalog = NodeCatalog(
+            self.vdis, self._listing, self._retained, self.commands, self.volumes.list_vdis, self._orders
+        )
+        member = NodeMember(
+            self.membership, self._data.backend, self._rows, self.health.ask_all, clock, self._leaving_disks
+        )
         context = Context(
             services=self._services, state=self.state, tables=self.settings, jobs=self.jobs, hosts=self._surveyor,
-            catalog=NodeCatalog(self.vdis, self._listing, self.commands, self.volumes.list_vdis, self._orders),
+            catalog=catalog, member=member, tenants=self._tenants_of_modules,
             placement=NodePlacement(self._room, self._switch, self.classes, self.codings, self._data.contents),
-            member=NodeMember(self.membership, self._data.backend, self._rows, self.health.ask_all, clock),
             _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _features=self.features,
             _essential=self.settings.essential, _spawn=self._spawn, _dog=options.run_dog,
         )  # fmt: skip

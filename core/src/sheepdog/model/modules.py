@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sheepdog.model import settings
+from sheepdog.model import settings, trash
 
 PREFIX = "module:"  # followed by a module's name: the subject that has all its tables, except the released ones
+
+
+class Retains(NamedTuple):
+    """The table in which a module records the deleted volumes that it retains, as for ``Catalog.add_retained``."""
+
+    table: str
+    prefix: bytes
+    record: type[trash.Trashed]
 
 
 class Released(NamedTuple):
@@ -14,12 +22,17 @@ class Released(NamedTuple):
 
     :param tables: a row in one of them shows that the cluster uses the module.
     :param side_tables: their rows only add to those of ``tables``.
-    :param keeps_deleted: while the cluster uses the module, a node that lacks it must not delete volumes.
+    :param retains: a node that lacks the module still hides these volumes, counts them and keeps their rows. It deletes
+        no volume while the cluster uses the module, unless the caller asks for a permanent deletion.
     """
 
     tables: tuple[str, ...]
     side_tables: tuple[str, ...] = ()
-    keeps_deleted: bool = False
+    retains: Retains | None = None
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        return *self.tables, *self.side_tables
 
 
 RELEASED = {
@@ -29,7 +42,9 @@ RELEASED = {
         (settings.SCHEDULE, settings.TASK), (settings.SCHEDULE + settings.RUN, settings.TASK + settings.RUN)
     ),
     "trash": Released(
-        (settings.TRASH_RETENTION, settings.TRASHED, settings.TRASHING), (settings.TRASHED_SETTING,), keeps_deleted=True
+        (settings.TRASH_RETENTION, settings.TRASHED, settings.TRASHING),
+        (settings.TRASHED_SETTING,),
+        Retains(settings.TRASHED, trash.NAME_PREFIX, trash.Trashed),
     ),
 }
 OUR_MODULES = frozenset(RELEASED)
@@ -44,7 +59,7 @@ def module_of(subject: str) -> str:
 def place_of(module: str, table: str) -> tuple[str, str]:
     """The subject that has the rows of a module's table, and the prefix of their names."""
     released = RELEASED.get(module)
-    if released is not None and table in (*released.tables, *released.side_tables):
+    if released is not None and table in released.subjects:
         return table, ""
     return PREFIX + module, f"{table}/"
 

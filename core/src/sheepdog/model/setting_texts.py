@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model import labels, settings
-from sheepdog.model.modules import PREFIX
+from sheepdog.model.modules import PREFIX, RELEASED
 from sheepdog.model.protection import unpack_last_good
 from sheepdog.model.rates import BURST_S_MAX, PER_SECOND_MAX, imposed_rate, unpack_rate
 from sheepdog.model.schedule import INTERVAL_S_MAX, PERIODS, unpack_run, unpack_schedule
@@ -23,13 +23,12 @@ DEPTH_MAX = 4
 
 _KEPT_BY_NODES = frozenset(
     {
-        settings.RENAMING, settings.RENAMED, settings.FORMER, settings.TRASH_RETENTION, settings.TRASHING,
-        settings.TRASHED, settings.TRASHED_SETTING, settings.REVOKED, settings.LOCAL_ACCESS, settings.HOST_CERTIFICATES,
-        settings.MAINTENANCE, settings.DRAINING, settings.DRAINING_DISK, settings.REMOVED, settings.MOVING,
-        settings.FLATTENING, settings.TENANT_SNAPSHOT, settings.TENANT_ADOPTED, *settings.OF_TENANTS_VOLUMES,
-        settings.JOB, settings.HOST, settings.TENANT_SHARE, settings.TENANT_RESTRICTED,
+        settings.RENAMING, settings.RENAMED, settings.FORMER, settings.REVOKED, settings.LOCAL_ACCESS,
+        settings.HOST_CERTIFICATES, settings.REMOVED, settings.TENANT_SNAPSHOT, settings.TENANT_ADOPTED,
+        *settings.OF_TENANTS_VOLUMES, settings.JOB, settings.HOST, settings.TENANT_SHARE, settings.TENANT_RESTRICTED,
     }
 )  # fmt: skip
+_OF_OUR_MODULES = frozenset(subject for released in RELEASED.values() for subject in released.subjects)
 # The texts of the setting with an empty name, and of the others.
 _WORDS: dict[str, tuple[set[str], set[str]]] = {
     settings.DEGRADED_WRITES: ({settings.ON}, set()),
@@ -44,7 +43,8 @@ def check_requested(change: settings.Change) -> None:
         raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
     if subject == settings.HOST_SECRETS:
         raise InvalidParameters("secrets can be changed only with the command host-secrets")
-    if subject in _KEPT_BY_NODES or subject in settings.RECORDED or (subject.startswith(PREFIX) and text is not None):
+    by_nodes = subject in _KEPT_BY_NODES or (subject in _OF_OUR_MODULES and subject not in _JSON)
+    if by_nodes or subject in settings.RECORDED or (subject.startswith(PREFIX) and text is not None):
         raise InvalidParameters(f"the setting {subject} can be changed only with its own command")
     if max(len(subject), len(change.name)) > settings.NAME_BYTES_MAX or len(text or "") > settings.TEXT_BYTES_MAX:
         raise InvalidParameters(

@@ -54,11 +54,15 @@ class DiskDrains(Kind):
         self._member = context.member
         self._jobs = context.jobs
         context.jobs.add(self)
+        context.member.add_leaving_disks(self._leaving)
         self._table.follow(lambda _: context.jobs.wake())
 
     def path(self, node: NodeId) -> str:
         """The path of the node's disk that is being drained; empty for none."""
         return self._table.get(node.text.encode()) or ""
+
+    def _leaving(self) -> list[str]:
+        return [path] if (path := self.path(self._state.me.id)) else []
 
     async def begin(self, nodes: list[Node], path: str) -> Node:
         """Returns the one of the nodes that has the disk and will drain it. The caller holds the cluster-wide lock.

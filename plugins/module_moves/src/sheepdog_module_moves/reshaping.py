@@ -42,6 +42,7 @@ from sheepdog.modules import (
     subjects,
 )
 from sheepdog_module_moves.checks import MoveChecks
+from sheepdog_module_moves.tenants import TenantRules
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ class Reshaping(Kind):
 
     name = "reshaping"
     look_s = 1.0
+    of_volumes = True
 
     def __init__(self, context: ModuleContext) -> None:
         self._context = context
@@ -74,6 +76,7 @@ class Reshaping(Kind):
         context.add_command(commands.PlanFlatten, partial(self._plan, subjects.FLATTENING))
         context.add_command(commands.CancelMove, self._cancel_move)
         context.add_command(commands.CancelFlatten, self._cancel_flatten)
+        TenantRules(context.tenants, self._tables[subjects.FLATTENING])
 
     def _intents(self) -> dict[str, tuple[str, bytes, Intent]]:
         """By token, the subject and name of each setting, and what it says."""
@@ -93,7 +96,7 @@ class Reshaping(Kind):
     def _work(self, name: bytes, intent: Intent) -> Work:
         identity = self._settings.text(subjects.IDENTITY, name) or ""
         goal = "" if intent.redundancy is None else str(intent.redundancy)
-        return Work(intent.job_id, intent.job_text(name), identity, goal=goal)
+        return Work(intent.job_id, intent.job_text(name), identity, goal=goal, volume=name)
 
     def _ended(self, name: bytes, intent: Intent, outcome: Outcome) -> Change:
         return self._jobs.records.ended(self.name, self._work(name, intent), outcome)

@@ -40,6 +40,7 @@ from sheepdog.modules import (
     schedule_rules,
     subjects,
 )
+from sheepdog_module_schedules.tenants import TenantRules
 
 TENANT_SUFFIX = "-tenant"  # keeps the retention rules of operators and tenants apart
 
@@ -98,6 +99,7 @@ class Schedules(Kind):
         for subject, table in self._tables.items():
             table.follow(self._changed)
             self._last_runs[subject].follow(partial(self._ran, subject))
+        TenantRules(context.tenants, self._tables[subjects.SCHEDULE], self._last_runs[subjects.SCHEDULE])
 
     def _changed(self, name: bytes | None) -> None:
         self._schedules = None

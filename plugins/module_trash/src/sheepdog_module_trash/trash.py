@@ -17,7 +17,7 @@ import logging
 from dataclasses import replace
 from statistics import median_high, median_low
 
-from sheepdog.api import Attachments, InvalidParameters, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.api import Attachments, InvalidParameters, SheepdogError, VdiExists
 from sheepdog.modules import (
     DONE,
     Answer,
@@ -32,6 +32,7 @@ from sheepdog.modules import (
     ModuleContext,
     Outcome,
     Progress,
+    Scope,
     TenantHosts,
     TextFormat,
     Trashed,
@@ -47,6 +48,7 @@ from sheepdog.modules import (
     subjects,
     trash_rules,
 )
+from sheepdog_module_trash.tenants import TenantRules, not_in_trash
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +78,9 @@ class Trash(Kind):
         self._intents = context.table(subjects.TRASHING, TextFormat[str](str, str), essential=True)
         self._kept = context.table(subjects.TRASHED_SETTING, TextFormat[str](str, str), essential=True)
         self._expired: list[Trashed] = []
+        self._tenants = TenantRules(context, self._entries, self._retention)
         context.jobs.add(self)
+        context.catalog.add_retained(self._entries, trash_rules.NAME_PREFIX, context.tables.trashed_text)
         context.catalog.before_deletion(self.take)
         context.catalog.before_lookup(subjects.TRASHING, self._finish_interrupted)
         context.add_command(commands.TrashRetention, self.set_retention)
@@ -188,7 +192,7 @@ class Trash(Kind):
             if not await self._has_volume(lock, identity):
                 found = None if entry is None else await self._find(lock, entry)
                 if entry is None or found is None:
-                    raise VdiNotFound(f"the trash has no volume with the id {identity[:64]}")
+                    raise not_in_trash(identity)
                 await self._revive(lock, entry, found.found()[1], wanted or encode_name(entry.name))
             if entry is not None:
                 await self._purge(lock, entry)
@@ -221,7 +225,7 @@ class Trash(Kind):
         await self._settings.complete()
         async with self._context.lock() as lock:
             entry = self._entries.get(command.identity.encode())
-            if entry is None:
+            if entry is None or not self._tenants.holds(Scope.unpack(command.scope), entry):
                 return {"vid": 0}
             expect_vid(command.vid, entry.vid)
             vid = await self._purge(lock, entry)

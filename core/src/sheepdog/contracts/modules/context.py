@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, Protocol, TypeVar, overload
+from typing import NamedTuple, Protocol, overload
 
-from sheepdog.contracts.command_fields import Answer, Command
+from sheepdog.contracts.command_fields import Answer
 from sheepdog.contracts.modules.hosts import Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs
 from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
+from sheepdog.contracts.modules.tenants import C, Tenants
 from sheepdog.contracts.modules.volumes import Catalog, HeldLock, KnownVids, Placement
 from sheepdog.contracts.services import Services
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.features import Feature
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
-
-C = TypeVar("C", bound=Command)
 
 
 class Finding(NamedTuple):
@@ -68,6 +67,7 @@ class ModuleContext(Protocol):
     placement: Placement
     hosts: Hosts
     member: Member
+    tenants: Tenants
 
     @overload
     def table(self, name: str, kind: TextFormat[R], *, essential: bool = False) -> TextTable[R]: ...
@@ -83,9 +83,10 @@ class ModuleContext(Protocol):
         """
 
     def add_command(self, kind: type[C], handler: Callable[[C], Awaitable[Answer]], /) -> None:
-        """Makes the node answer that management command with ``await handler(command)``. Tenants cannot send it.
+        """Makes the node answer that management command with ``await handler(command)``.
 
-        If the handler raises a ``SheepdogError``, the node refuses the command with it.
+        If the handler raises a ``SheepdogError``, the node refuses the command with it. Tenants can send the command
+        only after ``tenants.allow``.
         """
 
     def add_findings(self, findings: Callable[[], Iterable[Finding]]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -99,6 +99,9 @@ class Member(Protocol):
 
     def failed_disks(self) -> Collection[str]:
         """The paths of the disks that were taken out because of an error."""
+
+    def add_leaving_disks(self, paths: Callable[[], Collection[str]]) -> None:
+        """Leaves the disks of ``paths()`` out of the sizes that this node announces for its disk classes."""
 
     async def drain_disk(self, path: str | None) -> None:
         """Makes recovery move the shards of that disk to the other disks. ``None`` ends the drain."""

@@ -22,6 +22,7 @@ class Work(NamedTuple):
     :param node: the node that runs it; ``None`` stands for the oldest member.
     :param due: when it may start, in seconds since 1970. Until then it waits, and can be followed and cancelled.
     :param goal: as in ``JobRecord``.
+    :param volume: the present name of the volume that it works on, if its kind is ``of_volumes``.
     """
 
     id: str
@@ -30,6 +31,7 @@ class Work(NamedTuple):
     node: NodeId | None = None
     due: float = 0.0
     goal: str = ""
+    volume: bytes = b""
 
 
 @dataclass(slots=True)
@@ -77,6 +79,11 @@ class Kind:
     """Whether a job is listed and recorded only while it has a problem, because there can be very many."""
     recurs = False
     """Whether each run has the same id, and is known only to the node that runs it."""
+    of_volumes = False
+    """Whether each job works on the volume with the name ``Work.volume`` and the id ``Work.target``.
+
+    The details of that volume then list the job, and its tenant sees it.
+    """
     postponable = False
     """Whether the work remains necessary, so that cancelling a job only postpones it.
 

@@ -139,21 +139,21 @@ class TextTable(Generic[R]):
     def __init__(self, tables: Tables, subject: str, text_format: TextFormat[R], prefix: str = "") -> None:
         """:param prefix: the prefix of its row names, if several tables share the subject."""
         self._tables = tables
-        self._subject = subject
+        self.subject = subject
         self._format = text_format
-        self._prefix = prefix.encode()
+        self.prefix = prefix.encode()
 
     @property
     def rows(self) -> Mapping[bytes, Setting]:
         """The version and the text of each row, by key. Do not await while iterating over them."""
-        rows, prefix = self._tables.of(self._subject), self._prefix
+        rows, prefix = self._tables.of(self.subject), self.prefix
         if not prefix:
             return rows
         return {name.removeprefix(prefix): row for name, row in rows.items() if name.startswith(prefix)}
 
     def text(self, key: bytes) -> str | None:
         """The text of one row."""
-        return self._tables.text(self._subject, self._prefix + key)
+        return self._tables.text(self.subject, self.prefix + key)
 
     def get(self, key: bytes) -> R | None:
         """The record of one row; ``None`` if there is no such row, or its text is invalid."""
@@ -169,7 +169,7 @@ class TextTable(Generic[R]):
 
         :param version: as in ``Change``.
         """
-        return Change(self._subject, self._prefix + key, None if record is None else self._format.pack(record), version)
+        return Change(self.subject, self.prefix + key, None if record is None else self._format.pack(record), version)
 
     def follow(self, changed: Callable[[bytes | None], None]) -> None:
         """Calls ``changed(key)`` when that row changes, and ``changed(None)`` when all rows may have changed."""
@@ -177,7 +177,7 @@ class TextTable(Generic[R]):
         def row_changed(name: bytes | None) -> None:
             if name is None:
                 changed(None)
-            elif name.startswith(self._prefix):
-                changed(name.removeprefix(self._prefix))
+            elif name.startswith(self.prefix):
+                changed(name.removeprefix(self.prefix))
 
-        self._tables.follow(self._subject, row_changed)
+        self._tables.follow(self.subject, row_changed)

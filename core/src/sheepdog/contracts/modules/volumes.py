@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Container, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from sheepdog.contracts.command_fields import Answer
+from sheepdog.contracts.modules.tables import TextTable
 from sheepdog.contracts.orders import Orders
 from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.inode import InodeHeader
@@ -46,6 +47,29 @@ class Sizes(NamedTuple):
     exclusive: int
     inherited: float
     exact: bool
+
+
+class DeletedVolume(Protocol):
+    """A module's record of a deleted volume that it can bring back."""
+
+    @property
+    def id(self) -> str:
+        """The id that the volume had."""
+
+    @property
+    def name(self) -> str:
+        """The name that it had."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size that a guest saw."""
+
+    @property
+    def vid(self) -> int:
+        """The vid that has its data."""
+
+
+D = TypeVar("D", bound=DeletedVolume)
 
 
 class KnownVids(Protocol):
@@ -91,6 +115,9 @@ class Catalog(Protocol):
     async def stored_header(self, vid: int) -> InodeHeader:
         """As ``header``, but the header of a deleted vid keeps its snapshot id and its parent."""
 
+    async def snapshots(self, name: bytes) -> list[InodeHeader]:
+        """The snapshots that have the name. One whose inode is unavailable has no time of creation."""
+
     async def guest_bytes(self, header: InodeHeader) -> int:
         """The size that a guest sees, which excludes a LUKS header."""
 
@@ -125,6 +152,13 @@ class Catalog(Protocol):
 
     def before_deletion(self, take: Callable[[HeldLock, LookupResult], Awaitable[bool]]) -> None:
         """Calls ``take`` before each deletion that is not permanent. It returns True if it has kept the volume."""
+
+    def add_retained(self, table: TextTable[D], prefix: bytes, setting: Callable[[str, str], str | None]) -> None:
+        """Declares that the table has deleted volumes by id. Listings hide them, and quotas and shares count them.
+
+        :param prefix: the module has retired each volume to the name that consists of this and the id.
+        :param setting: ``setting(id, subject)`` is the text of a setting that the volume had, such as its labels.
+        """
 
     def before_lookup(self, subject: str, finish: Callable[[HeldLock], Awaitable[None]]) -> None:
         """Makes each lookup await ``finish`` first while the subject has rows, which record interrupted operations."""

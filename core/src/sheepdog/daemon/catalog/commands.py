@@ -246,9 +246,9 @@ class Commands:
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
     async def settings(
-        self, command: commands.Settings, visible: Callable[[bytes, str], bool] = lambda name, text: True
+        self, command: commands.Settings, visible: Callable[[bytes], bool] = lambda name: True
     ) -> Fields:
-        """The command ``settings``, for those of which ``visible(name, text)`` is true."""
+        """The command ``settings``, for those of which ``visible(name)`` is true."""
         subject = command.subject
         if subject in (ATTACHED, TOKEN):
             await (self._vdis.settings.current() if subject == TOKEN else self._vdis.settings.complete())
@@ -260,7 +260,7 @@ class Commands:
         room = SETTINGS_BYTES_MAX
         for count, name in enumerate(sorted(known if after is None else (name for name in known if name > after)), 1):
             version, text = known[name]
-            if visible(name, text or ""):
+            if visible(name):
                 room -= len(name) + len((text or "").encode()) + 16
                 if room < 0:
                     return {"settings": found, "more": True}

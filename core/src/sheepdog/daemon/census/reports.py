@@ -16,12 +16,12 @@ from sheepdog.toolkit.volume_info import decode_name
 class Report:
     """The report of one census. It leaves out the volumes that were deleted since.
 
-    :param trashed: the former names of the volumes in the trash, by the names that they are stored under.
+    :param retained: the former names of the volumes that modules retain, by the names that they are stored under.
     """
 
-    def __init__(self, tallies: Iterable[Tally], table: VdiTable, trashed: Mapping[bytes, str]) -> None:
+    def __init__(self, tallies: Iterable[Tally], table: VdiTable, retained: Mapping[bytes, str]) -> None:
         self._table = table
-        self._trashed = trashed
+        self._retained = retained
         self._tallies = list(tallies)
         self._rows = {
             vid: row for tally in self._tallies for vid, row in tally.volumes.items() if vid not in table.deleted
@@ -64,10 +64,10 @@ class Report:
         redundancies = Counter[str]()
         for (shards, policy, _), count in sorted(kinds.items()):
             redundancies[redundancy_text(shards, policy)] += count
-        trashed = known.name in self._trashed
-        name = self._trashed[known.name] if trashed else decode_name(known.name)
-        number = known.snap_id if known.snapshot and not trashed else 0
-        return VolumeCensus(vid, name, number, trashed, counts, dict(redundancies))
+        retained = known.name in self._retained
+        name = self._retained[known.name] if retained else decode_name(known.name)
+        number = known.snap_id if known.snapshot and not retained else 0
+        return VolumeCensus(vid, name, number, retained, counts, dict(redundancies))
 
     def _affected(self, vids: list[int]) -> Affected:
         def rank(vid: int) -> tuple[bool, bytes, int]:

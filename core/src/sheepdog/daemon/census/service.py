@@ -14,6 +14,7 @@ import anyio
 import cbor2
 
 from sheepdog.contracts.services import Services
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.census.counting import Counting
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.census.members import Members, OldMember
@@ -22,7 +23,6 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller, Spawn
-from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.recovery.peer_queries import (
     AllowanceQuery,
     ObjectsQuery,
@@ -33,8 +33,6 @@ from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, Shee
 from sheepdog.model.census import CENSUS_PAGE_VOLUMES, Census
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import TRASHED
-from sheepdog.model.trash import Trashed, stored_name
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import CENSUS
 from sheepdog.wire.header import Request, Response
@@ -74,7 +72,7 @@ class Censuses:
 
     _state: SheepState
     _membership: Membership
-    _settings: Settings
+    _retained: RetainedVolumes
     _backend: Backend
     _inventory: Inventory | None
     _peers: PeerCaller
@@ -220,8 +218,8 @@ class Censuses:
                 counting = self._counter()
                 await counting.take(view[2])
                 tallies, silent = list(counting.tallies.values()), [node.text for node in counting.members.silent]
-            table, trashed, run = self._state.vdis, self._trashed(), self._backend.executor.run
-            report = await run(lambda: Report(tallies, table, trashed))
+            table, retained, run = self._state.vdis, self._retained.former_names(), self._backend.executor.run
+            report = await run(lambda: Report(tallies, table, retained))
             taken = _Taken(await run(lambda: report.summary(view[1], silent)), report)
         except OldMember as error:
             taken = _Taken(Census("unsupported", str(error)))
@@ -242,12 +240,8 @@ class Censuses:
     async def _without(self, gone: Collection[NodeId]) -> Report:
         async with self._turn:
             tallies = await self._counter().without(gone)
-        table, trashed = self._state.vdis, self._trashed()
-        return await self._backend.executor.run(lambda: Report(tallies.values(), table, trashed))
-
-    def _trashed(self) -> dict[bytes, str]:
-        entries = (Trashed.unpack(one.text) for one in self._settings.of(TRASHED).values())
-        return {stored_name(entry.id): entry.name for entry in entries if entry is not None}
+        table, retained = self._state.vdis, self._retained.former_names()
+        return await self._backend.executor.run(lambda: Report(tallies.values(), table, retained))
 
     async def run(self) -> None:
         """Counts from time to time while this node is the oldest member, and starts rebuilds. Runs until cancelled."""

@@ -104,6 +104,10 @@ class Runner:
     def unfinished(self, kind: Kind) -> Iterator[Work]:
         return (work for work in kind.wanted() if not self._is_done(kind, work))
 
+    def of_volumes(self) -> list[Work]:
+        """The wanted jobs that work on one volume each."""
+        return [work for kind in self.kinds.values() if kind.of_volumes for work in kind.wanted()]
+
     def _is_done(self, kind: Kind, work: Work) -> bool:
         record = self.records.all.get(work.id)
         done = record is not None and record.state == DONE and not (kind.recurs or kind.quiet)

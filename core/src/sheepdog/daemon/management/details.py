@@ -6,11 +6,10 @@ from sheepdog.daemon.admin.room import Measure
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.errors import VdiNotFound
 from sheepdog.model.class_health import move_id
 from sheepdog.model.protection import KINDS
-from sheepdog.model.reshaping import Intent
-from sheepdog.model.settings import FLATTENING, MOVING
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire import commands
 
@@ -20,11 +19,12 @@ MEASURE_S = 5.0
 class Details:
     """Serves ``details``."""
 
-    def __init__(self, vdis: Vdis, censuses: Censuses, measure: Measure) -> None:
+    def __init__(self, vdis: Vdis, censuses: Censuses, measure: Measure, runner: Runner) -> None:
         self._state = vdis.state
         self._settings = vdis.settings
         self._censuses = censuses
         self._measure = measure
+        self._runner = runner
 
     async def details(self, command: commands.Details) -> Fields:
         name, vid, state = command.name, command.vid, self._state
@@ -33,7 +33,7 @@ class Details:
         known = state.vdis.get(vid)
         if known is None or known.name != name or known.snapshot:
             raise VdiNotFound("another command has changed the volume meanwhile")
-        intents = (Intent.unpack(self._settings.text(subject, name)) for subject in (MOVING, FLATTENING))
+        jobs = [work.id for work in self._runner.of_volumes() if work.volume == name]
         move = state.ring.classes.moved.get(state.vdis.anchors.get(vid, vid))
         parent = self._parent(known)
         return {
@@ -41,7 +41,7 @@ class Details:
             "exclusive": space and space.exclusive_bytes,
             "census": census.pack(),
             "parent": parent and [parent.name, parent.snap_id],
-            "jobs": [intent.job_id for intent in intents if intent] + ([move_id(move.epoch)] if move else []),
+            "jobs": jobs + ([move_id(move.epoch)] if move else []),
             **{kind: self._settings.text(subject, name) for kind, subject in KINDS.items()},
         }
 

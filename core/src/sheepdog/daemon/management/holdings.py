@@ -16,11 +16,11 @@ from typing import NamedTuple
 from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.catalog.interface import ListedVdi
+from sheepdog.daemon.catalog.retained import Retained, RetainedVolumes
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.management.listing import Listing, is_hidden, visible_bytes
 from sheepdog.errors import RequestError
 from sheepdog.management.errors import QuotaExceeded
-from sheepdog.model import labels
 from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
@@ -40,12 +40,10 @@ from sheepdog.model.settings import (
     TENANT_LABELS,
     TENANT_RESTRICTED,
     TENANT_SNAPSHOT,
-    TRASHED,
     Change,
 )
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.temporary_snapshots import is_temporary
-from sheepdog.model.trash import Trashed
 from sheepdog.model.vdi_lookup import LookupOutcome
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.model.vid_lists import unpack_numbers
@@ -71,22 +69,23 @@ def is_reserved(tag: bytes) -> bool:
 class Holdings:
     """Computes what a scope holds, and admits every change that adds to it."""
 
-    def __init__(self, vdis: Vdis, listing: Listing) -> None:
+    def __init__(self, vdis: Vdis, listing: Listing, retained: RetainedVolumes) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._settings = vdis.settings
         self._listing = listing
+        self._retained = retained
         self._records_kept = 0  # by the last sweep
         self._swept_bytes = 0  # of settings that had been written by then
 
     # ---- counting
 
     async def held_bytes(self, scope: Scope) -> int:
-        """The bytes that count against the quota of the scope: volumes, snapshots and the trash.
+        """The bytes that count against the quota of the scope: volumes, snapshots and retained volumes.
 
         :raises RequestError: AGAIN, an inode that counts cannot be read now.
         """
-        entries = [entry async for entry in self._trash(scope)]
+        entries = await self._retained_in(scope)
         held = sum(self._charge(entry.id, entry.size_bytes) for entry in entries)
         snapshots = {int(name[:6], 16) for name in self._settings.of(TENANT_SNAPSHOT)}
         volumes = self._settings.of(TENANT_BYTES)
@@ -96,7 +95,7 @@ class Holdings:
                 return known.vid in snapshots
             return (self._settings.text(IDENTITY, known.name) or "").encode() in volumes
 
-        # The snapshots of a volume in the trash have no labels meanwhile, and a restore brings them back.
+        # The snapshots of a retained volume have no labels meanwhile, and a restore brings them back.
         names = {entry.name for entry in entries if scope.labels}
         left = frozenset(name for name in names if encode_text(name) not in self._settings.of(IDENTITY))
         for part in [scope, Scope(names=left)] if left else [scope]:
@@ -118,21 +117,8 @@ class Holdings:
         low, high = map(int, (self._settings.text(TENANT_BYTES, identity.encode()) or "0 0").split())
         return max(min(size, high) - low, 0)
 
-    def holds_trashed(self, scope: Scope, entry: Trashed) -> bool:
-        """Whether the volume was in the scope when it went into the trash."""
-        return scope.contains(entry.name, self.labels_of(entry))
-
-    def labels_of(self, entry: Trashed) -> dict[str, str]:
-        """Those that a restore brings back."""
-        return labels.unpack(self._settings.trashed_text(entry.id, LABELS))
-
-    async def _trash(self, scope: Scope) -> AsyncIterator[Trashed]:
-        for count, setting in enumerate(list(self._settings.of(TRASHED).values()), 1):
-            entry = Trashed.unpack(setting.text)
-            if entry is not None and entry.vid not in self._state.vdis.deleted and self.holds_trashed(scope, entry):
-                yield entry
-            if not count % AT_ONCE:
-                await checkpoint()
+    async def _retained_in(self, scope: Scope) -> list[Retained]:
+        return [one async for _, one in self._retained.of_scope(scope) if one.vid not in self._state.vdis.deleted]
 
     async def _members(self, scope: Scope, wanted: Callable[[VdiState], bool] = bool) -> AsyncIterator[Sized]:
         members = await self._listing.members(scope)
@@ -196,6 +182,8 @@ class Holdings:
         written = self._settings.written.size_bytes
         if total <= 2 * self._records_kept + AT_ONCE and written <= self._swept_bytes + self._settings.bytes_max // 32:
             return
+        if self._settings.lacking_modules():
+            return  # such a module may retain volumes, which must keep their records
         identities, stale = {setting.text for setting in self._settings.of(IDENTITY).values()}, []
         for subject in subjects:
             for count, name in enumerate(list(self._settings.of(subject)), 1):
@@ -205,7 +193,7 @@ class Holdings:
                 elif subject in (TENANT_SNAPSHOT, TENANT_RESTRICTED):
                     alive = (vid := vid_in(name.decode())) in table.in_use and vid not in table.deleted
                 else:
-                    alive = name.decode() in identities or name in self._settings.of(TRASHED)
+                    alive = name.decode() in identities or self._retained.has_id(name)
                 if not alive:
                     stale.append(Change(subject, name, None))
                 if not count % AT_ONCE:
@@ -225,8 +213,8 @@ class Holdings:
             return
         async with self._vdis.sequencer.exclusive():
             complete, records = Feature.TENANTS in features.on, []
-            async for entry in self._trash(scope):
-                texts = {one: self._settings.trashed_text(entry.id, one) for one in _ADOPTED}
+            for entry in await self._retained_in(scope):
+                texts = {one: entry.setting(one) for one in _ADOPTED}
                 records += self._adopted(entry.id, entry.size_bytes, texts)
             async for header, size in self._members(scope):
                 if not header.create_time:

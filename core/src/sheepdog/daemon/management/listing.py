@@ -17,13 +17,14 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
-from sheepdog.model import labels, trash
+from sheepdog.model import labels
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
@@ -32,7 +33,7 @@ from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
-from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change
+from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, Change
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.volume_info import decode_name, info_of
@@ -52,13 +53,19 @@ class Listing:
     """Serves ``describe``, ``list`` and ``changes``."""
 
     def __init__(
-        self, vdis: Vdis, headers: VolumeHeaders, keys: VolumeKeys, contents: Callable[[], VolumeContents]
+        self,
+        vdis: Vdis,
+        headers: VolumeHeaders,
+        keys: VolumeKeys,
+        retained: RetainedVolumes,
+        contents: Callable[[], VolumeContents],
     ) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._settings = vdis.settings
         self._headers = headers
         self._keys = keys
+        self._retained = retained
         self._contents = contents
 
     # ---- commands
@@ -107,12 +114,8 @@ class Listing:
 
     def contains(self, scope: Scope, name: bytes) -> bool:
         """Whether the volume of that name is in the scope, and with it its snapshots."""
-        if (
-            name.startswith(trash.NAME_PREFIX)
-            and scope.restricted
-            and trash.identity_in(name) in self._settings.of(TRASHED)
-        ):
-            return False  # a tenant reaches the trash only through its entries
+        if self._retained.is_stored_name(name) and scope.restricted:
+            return False  # a tenant reaches a deleted volume only through the module that retains it
         by_prefix = scope.restricted and not scope.labels and scope.names is None
         if name == HTTP_USERS and by_prefix and not self._settings.is_tenants_volume(name):
             return False  # it has the secrets of S3
@@ -166,11 +169,11 @@ class Listing:
         )
 
     async def members(self, scope: Scope) -> list[VdiState]:
-        """The volumes and snapshots that were in the scope at the call, without those in the trash."""
+        """The volumes and snapshots that were in the scope at the call, without the retained volumes."""
         found = []
         at_the_call = [known for snapshots in (False, True) for known in self._candidates(scope, b"", snapshots, b"")]
         for count, known in enumerate(at_the_call, 1):
-            if self.contains(scope, known.name) and not self._trashed(known):
+            if self.contains(scope, known.name) and not self._retained.is_retained(known):
                 found.append(known)
             if not count % AT_ONCE:
                 await checkpoint()
@@ -201,11 +204,6 @@ class Listing:
                 found = table.by_name(max(begin, prefix), snapshots=snapshots, start=start)
                 yield from (known for known in found if known.vid not in table.half_done and known.vid in table.in_use)
 
-    def _trashed(self, known: VdiState) -> bool:
-        identity = trash.identity_in(known.name)
-        entry = trash.Trashed.unpack(self._settings.text(TRASHED, identity)) if identity else None
-        return entry is not None and entry.vid == known.vid
-
     def _matching(self, command: commands.List, count: int) -> list[tuple[bytes, int]]:
         """The sort key and the vid of the first ``count`` that a command ``list`` selects."""
         scope, labelled = Scope.unpack(command.scope), Scope(labels=requested_labels(command.labels))
@@ -217,7 +215,9 @@ class Listing:
         first: list[tuple[bytes, int]] = []
         for known in found:
             key = sort_key(known) if command.snapshots else known.name + b"\0"
-            wanted = key > command.after and known.name.startswith(command.prefix) and not self._trashed(known)
+            wanted = (
+                key > command.after and known.name.startswith(command.prefix) and not self._retained.is_retained(known)
+            )
             if wanted and self.contains(scope, known.name) and self.contains(labelled, known.name):
                 first.append((key, known.vid))
                 if len(first) == count:

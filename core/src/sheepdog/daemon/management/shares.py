@@ -22,23 +22,23 @@ from typing import NamedTuple
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.module_rules import ModuleRules
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.metadata import reserve
 from sheepdog.errors import RequestError
 from sheepdog.management.errors import QuotaExceeded
-from sheepdog.model import labels, settings, shares
+from sheepdog.model import settings, shares
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.limits import VID_MAX
-from sheepdog.model.schedule import is_selector
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.settings import TENANT_SHARE, Change
 from sheepdog.model.shares import BYTES, IDS, JOBS, ROWS, SNAPSHOTS, VOLUMES, WORDS
 from sheepdog.model.tokens import Token
-from sheepdog.model.trash import Trashed, stored_name
-from sheepdog.toolkit.settings_view import Written, size_of
+from sheepdog.toolkit.settings_view import Written
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
@@ -93,6 +93,8 @@ class Shares:
     _vdis: Vdis
     _listing: Listing
     _terms: Terms
+    _retained: RetainedVolumes
+    _rules: ModuleRules
     _clock: Clock
 
     def __post_init__(self) -> None:
@@ -209,10 +211,13 @@ class Shares:
         tables, held = self._settings, Counter[str]()
         count = Count(held, tables.written, self._clock.monotonic())
 
-        def add(subject: str, key: bytes, text: str | None = None) -> None:
-            if (text := text or tables.text(subject, key)) is not None:
+        def add_row(key: bytes, text: str | None) -> None:
+            if text is not None:
                 held[ROWS] += 1
-                held[BYTES] += size_of(subject, key, text)
+                held[BYTES] += len(key) + len(text)
+
+        def add(subject: str, key: bytes) -> None:
+            add_row(key, tables.text(subject, key))
 
         def add_records(identity: bytes) -> None:
             held[VOLUMES] += identity in tables.of(settings.TENANT_BYTES)
@@ -224,7 +229,6 @@ class Shares:
         for number, known in enumerate(await self._listing.members(scope), 1):
             if not known.snapshot:
                 names.add(known.name)
-                held[JOBS] += known.name in tables.of(settings.FLATTENING)
                 for subject in (*settings.OF_VOLUMES, settings.RENAMED):
                     add(subject, known.name)
                 add_records((tables.text(settings.IDENTITY, known.name) or "").encode())
@@ -233,22 +237,21 @@ class Shares:
                 add(settings.TENANT_SNAPSHOT, taken[known.vid])
             if not number % AT_ONCE:
                 await checkpoint()
-        async for key, text in self._rows(settings.TRASHED):
-            entry = Trashed.unpack(text)
-            if entry and scope.contains(entry.name, labels.unpack(tables.trashed_text(entry.id, settings.LABELS))):
-                add(settings.TRASHED, key)
-                add(settings.RENAMED, stored_name(entry.id))
-                add_records(key)
-                for subject in settings.OF_VOLUMES:
-                    if kept := tables.trashed_text(entry.id, subject):
-                        add(subject, key, kept)
+        async for stored_name, volume in self._retained.of_scope(scope):
+            key = volume.id.encode()
+            add_row(key, volume.row)
+            add(settings.RENAMED, stored_name)
+            add_records(key)
+            for subject in settings.OF_VOLUMES:
+                add_row(key, volume.setting(subject) or None)
         async for key, text in self._rows(settings.FORMER):
             if encode_text(text) in names:
                 add(settings.FORMER, key)
-        async for key, _ in self._rows(settings.SCHEDULE):
-            if is_selector(key) and self._terms.owns_schedule(scope, key):
-                add(settings.SCHEDULE, key)
-                add(settings.SCHEDULE + settings.RUN, key)
+        for usage_of in self._rules.usages:
+            usage = await usage_of(scope, names)
+            held[JOBS] += usage.jobs
+            for key, text in usage.rows:
+                add_row(key, text)
         return count
 
     async def _rows(self, subject: str) -> AsyncIterator[tuple[bytes, str]]:

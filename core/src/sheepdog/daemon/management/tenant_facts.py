@@ -12,13 +12,13 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.jobs.runner import logging_errors
 from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.module_rules import ModuleRules
 from sheepdog.daemon.management.shares import Shares
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.model import names
 from sheepdog.model.health_details import Detail
-from sheepdog.model.schedule import is_selector
-from sheepdog.model.settings import SCHEDULE
 from sheepdog.model.shares import IDS, is_nearly_used
 from sheepdog.model.tokens import Token
 
@@ -35,6 +35,7 @@ class TenantFacts:
     _listing: Listing
     _terms: Terms
     _shares: Shares
+    _rules: ModuleRules
     _clock: Clock
     _spawn: Spawn
 
@@ -64,11 +65,12 @@ class TenantFacts:
     async def _count(self, done: anyio.Event) -> None:
         began = self._clock.monotonic()
         try:
-            tokens = [token for token in self._terms.tokens() if token.scope.restricted]
-            self._counts.keep(token.scope for token in tokens)
-            used = [finding for token in tokens for finding in await self._nearly_used(token)]
-            collisions = sorted([one async for one in self._collisions(tokens)], key=lambda one: not one[2])
-            self._found = {"shares": used[:FINDINGS_MAX], "collisions": collisions[:FINDINGS_MAX]}
+            with logging_errors("the shares and names of tenants"):  # it calls the code of modules
+                tokens = [token for token in self._terms.tokens() if token.scope.restricted]
+                self._counts.keep(token.scope for token in tokens)
+                used = [finding for token in tokens for finding in await self._nearly_used(token)]
+                collisions = sorted([one async for one in self._collisions(tokens)], key=lambda one: not one[2])
+                self._found = {"shares": used[:FINDINGS_MAX], "collisions": collisions[:FINDINGS_MAX]}
         finally:
             self._rest_until = (now := self._clock.monotonic()) + REST * (now - began)
             self._counting = None
@@ -92,8 +94,9 @@ class TenantFacts:
             for base in filter(table.has_name, names.export_bases(name)):
                 foreign = any(contains(one.scope, name) and not contains(one.scope, base) for one in tokens)
                 yield _shown(name), f"an export name of {_shown(base)}, whose clients get the wrong volume", foreign
-            if is_selector(name) and name in self._settings.of(SCHEDULE):
-                yield _shown(name), "that of a schedule for several volumes", False
+            for meaning_of in self._rules.meanings:
+                if meaning := meaning_of(name):
+                    yield _shown(name), meaning, False
             if name in names.OWN_NAMES and self._settings.is_tenants_volume(name):
                 yield _shown(name), "one that S3 and Swift need, and a tenant has made it", name == names.HTTP_USERS
             await checkpoint()

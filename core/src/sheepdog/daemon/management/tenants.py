@@ -1,9 +1,9 @@
 """The gate that every management command passes (docs/tenants.md).
 
 A command with ``bearer`` is carried out only while that token is valid. One with a restricted ``scope`` is a
-tenant's, and is refused unless this module has a rule for it. A rule decides under the cluster-wide lock, which stays
-held for the change. ``terms`` says what a tenant may ask for, ``holdings`` keeps its quota, and ``shares`` its part of
-what all callers share.
+tenant's, and is refused unless this file or a module (``module_rules``) has a rule for it. A rule decides under the
+cluster-wide lock, which stays held for the change. ``terms`` says what a tenant may ask for, ``holdings`` keeps its
+quota, and ``shares`` its part of what all callers share.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
-from anyio.lowlevel import checkpoint
-
 from sheepdog.contracts.command_fields import Command
+from sheepdog.contracts.modules.tenants import Charge
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.attachments import Review, VolumeAttachments
 from sheepdog.daemon.catalog.commands import Commands, Handler, How, Which, which_of
@@ -27,62 +26,49 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.daemon.management.module_rules import Allowed, ModuleRules
 from sheepdog.daemon.management.shares import Shares
-from sheepdog.daemon.management.terms import WIDE_SCHEDULES_MAX, Terms
+from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.metadata import reserve
 from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.errors import (
-    InvalidParameters,
     ProtocolError,
     RequestError,
     SheepdogError,
-    VdiExists,
     VdiLocked,
     VdiNotFound,
 )
 from sheepdog.management.errors import NotPermitted
-from sheepdog.model import trash
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.reshaping import Intent
-from sheepdog.model.schedule import is_selector
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
     CACHE,
     DETAILS,
-    FLATTENING,
     INCOMPLETE,
     LABELS,
     LIMIT,
-    MOVING,
-    RUN,
-    SCHEDULE,
     STREAM_RESTORE,
     TOKEN,
-    TRASH_RETENTION,
-    TRASHED,
+    Change,
 )
 from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.model.tokens import Token, has_terms, unpack_token, valid_token
 from sheepdog.model.vdi_lookup import LookupOutcome
 from sheepdog.toolkit import permits
-from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 
 Rule: TypeAlias = Callable[[Scope, Any, Handler], Awaitable[Fields]]  # Any: the command that it is for
 
-AT_ONCE = 256
 WHOLE_CLUSTER = "this concerns the whole cluster, and the caller is restricted to some volumes"
 _READ_ONLY = ("describe", "list", "changes", "defaults", "wait", "tenants")  # their handlers apply the scope
 _MAKING = ("create", "clone", "take", "resize")  # theirs apply the terms and the quota too
-_RELEASING = ("delete", "purge", "detach", "unrestrict", "cancel-flatten", "quota")  # no share stands in their way
-
-
-class _NotTheirs(Exception):
-    """The entry of the trash is outside the scope."""
+_RELEASING = ("delete", "detach", "unrestrict", "quota")  # no share stands in their way
 
 
 @dataclass(eq=False, repr=False)
@@ -97,6 +83,8 @@ class Tenants:
     _terms: Terms
     _shares: Shares
     _inheritance: Inheritance
+    _rules: ModuleRules
+    _runner: Runner
     _features: Features
     _clock: Clock
 
@@ -114,15 +102,11 @@ class Tenants:
             "delete": self._delete,
             "rollback": self._roll_back,
             "rename": self._rename,
-            "flatten": self._flatten,
-            "cancel-flatten": self._on_a_volume,
             "if": self._change_settings,
-            "set": self._set_schedules,
+            "set": self._set,
             "attach": partial(self._attachment, self._attachments.attach),
             "detach": partial(self._attachment, self._attachments.detach),
             "unrestrict": partial(self._attachment, self._attachments.unrestrict),
-            "restore": self._restore,
-            "purge": self._purge,
         }
         self._commands.add(commands.Quota, self._quota)
         self._commands.add(commands.Share, self._shares.share)
@@ -160,12 +144,15 @@ class Tenants:
             return await self._serve_operator(command, handler, token)
         if command.do in self._queries:
             return await self._queries[command.do](scope, command, handler)
-        if command.do not in self._changes:
+        if command.do in self._changes:
+            rule, frees = self._changes[command.do], command.do in _RELEASING
+        elif allowed := self._rules.commands.get(command.do):
+            rule, frees = partial(_of_a_module, allowed), allowed.charge is Charge.NOTHING
+        else:
             raise NotPermitted(WHOLE_CLUSTER)
         await self._settings.complete()
         await self._holdings.adopt(scope)
-        rule = self._changes[command.do]
-        if command.do in _RELEASING:
+        if frees:
             return await rule(scope, command, handler)
         async with self._shares.charging(token or self._shares.token_of(scope)):
             return await rule(scope, command, handler)
@@ -208,17 +195,11 @@ class Tenants:
 
     async def _read_settings(self, scope: Scope, command: commands.Settings, handler: Handler) -> Fields:
         subject = command.subject
-
-        def visible(name: bytes, text: str) -> bool:
-            if subject == TRASHED:
-                return (entry := trash.Trashed.unpack(text)) is not None and self._holdings.holds_trashed(scope, entry)
-            if subject in (SCHEDULE, SCHEDULE + RUN):
-                return self._terms.owns_schedule(scope, name)
-            return subject == TRASH_RETENTION or self._listing.contains(scope, name)
-
-        if subject not in (LABELS, LIMIT, CACHE, INCOMPLETE, SCHEDULE, SCHEDULE + RUN, TRASHED, TRASH_RETENTION):
-            raise NotPermitted(WHOLE_CLUSTER)
-        return await self._commands.settings(command, visible)
+        if subject in (LABELS, LIMIT, CACHE, INCOMPLETE):
+            return await self._commands.settings(command, partial(self._listing.contains, scope))
+        if subject in self._rules.visible:
+            return await self._commands.settings(command, partial(self._rules.shows, scope, subject))
+        raise NotPermitted(WHOLE_CLUSTER)
 
     async def _nvme_target(self, scope: Scope, command: commands.NvmeTarget, handler: Handler) -> Fields:
         await self._listing.describe(commands.Describe(identity=command.identity, scope=command.scope))
@@ -226,15 +207,11 @@ class Tenants:
 
     async def _jobs(self, scope: Scope, command: commands.Jobs, handler: Handler) -> Fields:
         answer = await handler(command)
-        own = {
-            intent.job_id
-            for subject in (FLATTENING, MOVING)
-            for name, setting in self._settings.of(subject).items()
-            if self._listing.contains(scope, name) and (intent := Intent.unpack(setting.text))
-        }
+        own = {work.id for work in self._runner.of_volumes() if self._listing.contains(scope, work.volume)}
 
         def is_own(job: Fields) -> bool:
-            name = self._settings.name_of(job.get("target", "")) if job.get("kind") == "reshaping" else b""
+            kind = self._runner.kinds.get(job.get("kind", ""))
+            name = self._settings.name_of(job.get("target", "")) if kind is not None and kind.of_volumes else b""
             return job["id"] in own or (bool(name) and self._listing.contains(scope, name))
 
         return answer | {"jobs": list(filter(is_own, answer["jobs"]))}
@@ -249,20 +226,9 @@ class Tenants:
             raise VdiNotFound(f"there is no volume {decode_name(name)}")
         return found.vid
 
-    def _visible(self, scope: Scope, name: bytes) -> Callable[[ClusterLock], Awaitable[None]]:
-        async def guard(lock: ClusterLock) -> None:
-            self._terms.check_visible(scope, name, (await self._vdis.lookup(lock, name)).header)
-
-        return guard
-
     async def _on_a_volume(self, scope: Scope, command: commands.OfVolume, handler: Handler) -> Fields:
-        with guarded(self._visible(scope, command.name)):
-            return await handler(command)
-
-    async def _flatten(self, scope: Scope, command: commands.Flatten, handler: Handler) -> Fields:
         async def guard(lock: ClusterLock) -> None:
-            await self._visible(scope, command.name)(lock)
-            await self._shares.admit(jobs=command.name not in self._settings.of(FLATTENING))
+            self._terms.check_visible(scope, command.name, (await self._vdis.lookup(lock, command.name)).header)
 
         with guarded(guard):
             return await handler(command)
@@ -348,73 +314,29 @@ class Tenants:
         await self._vdis.barrier.wait()
         return {}
 
-    async def _set_schedules(self, scope: Scope, command: commands.Set, handler: Handler) -> Fields:
-        """The command ``set``, for schedules of snapshots."""
-        changes = requested_changes(command.changes)
-        if any(one.subject != SCHEDULE and (one.subject != SCHEDULE + RUN or one.text is not None) for one in changes):
+    async def _set(self, scope: Scope, command: commands.Set, handler: Handler) -> Fields:
+        """The command ``set``, for the tables of modules."""
+        changes, reviews = requested_changes(command.changes), self._rules.reviews
+        if any(one.subject not in reviews for one in changes):
             raise NotPermitted(WHOLE_CLUSTER)
         await self._features.require(Feature.TENANTS)
         async with self._vdis.sequencer.exclusive() as lock:
-            stored = []
-            for change in changes:
-                if change.text is not None and not is_selector(change.name):
-                    await self._working(lock, scope, change.name)
-                stored.append(self._terms.schedule(scope, change, by_token=command.bearer is not None))
-                await checkpoint()
-            if wide := {one.name for one in stored if one.text is not None and is_selector(one.name)}:
-                for count, name in enumerate(list(self._settings.of(SCHEDULE)), 1):
-                    if is_selector(name) and self._terms.owns_schedule(scope, name):
-                        wide.add(name)
-                    if not count % AT_ONCE:
-                        await checkpoint()
-                if len(wide) > WIDE_SCHEDULES_MAX:
-                    raise InvalidParameters(f"a tenant has at most {WIDE_SCHEDULES_MAX} schedules by pattern or label")
+            stored: list[Change] = []
+            for review in dict.fromkeys(reviews[one.subject] for one in changes):
+                its = [one for one in changes if reviews[one.subject] == review]
+                stored += await review(lock, scope, its, command.bearer is not None)
             await self._settings.change(stored)
         await self._vdis.barrier.wait()
         return {}
 
-    # ---- the trash
 
-    def _entry(self, scope: Scope, command: commands.Restore | commands.Purge) -> trash.Trashed | None:
-        """:raises _NotTheirs: it is another tenant's."""
-        entry = trash.Trashed.unpack(self._settings.text(TRASHED, command.identity.encode()))
-        if entry is not None and not self._holdings.holds_trashed(scope, entry):
-            raise _NotTheirs
-        return entry
+async def _of_a_module(allowed: Allowed, scope: Scope, command: Command, handler: Handler) -> Fields:
+    async def guard(lock: ClusterLock) -> None:
+        if allowed.check is not None:
+            await allowed.check(lock, scope, command)
 
-    async def _restore(self, scope: Scope, command: commands.Restore, handler: Handler) -> Fields:
-        async def guard(lock: ClusterLock) -> None:
-            if (entry := self._entry(scope, command)) is None:
-                return
-            name, its = command.name or encode_name(entry.name), self._holdings.labels_of(entry)
-            self._terms.check_place(scope, name, its, (entry.name, its))
-            self._terms.check_new_name(scope, name, had=name == encode_name(entry.name))
-            if scope.labels and (snapshots := await self._listing.snapshots_of(name)):
-                # The labels bring them into the scope, so they must be the volume's own.
-                header = await self._vdis.header(entry.vid)
-                older = all(
-                    one.snap_id < header.snap_id and 0 < one.create_time <= header.create_time for one in snapshots
-                )
-                if not (older and name == encode_name(entry.name)):
-                    raise VdiExists("snapshots of that name exist; restore the volume under a new name")
-            await self._settings.change_in_batches(await self._shares.admit(ids=1))
-
-        try:
-            # The rows that come back have counted in the trash, so the share of settings does not apply.
-            with guarded(guard), reserve.admitting(reserve.ordinary):
-                return await handler(command)
-        except _NotTheirs:
-            raise VdiNotFound(f"the trash has no volume with the id {command.identity[:64]}") from None
-
-    async def _purge(self, scope: Scope, command: commands.Purge, handler: Handler) -> Fields:
-        async def guard(lock: ClusterLock) -> None:
-            self._entry(scope, command)
-
-        try:
-            with guarded(guard):
-                return await handler(command)
-        except _NotTheirs:
-            return {"vid": 0}  # as for an id that is not in the trash
+    with guarded(guard), reserve.admitting(reserve.ordinary) if allowed.charge is Charge.ADMITTED else nullcontext():
+        return await handler(command)
 
 
 async def _unchanged(scope: Scope, command: Command, handler: Handler) -> Fields:

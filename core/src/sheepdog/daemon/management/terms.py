@@ -1,4 +1,4 @@
-"""What a tenant may ask for: names, layouts, limits, labels, cache modes, attachments and schedules (docs/tenants.md).
+"""What a tenant may ask for: names, layouts, limits, labels, cache modes and attachments (docs/tenants.md).
 
 Each method refuses by raising, or returns what is to be stored. None of them awaits, so a caller that holds the
 cluster-wide lock decides on the present state.
@@ -6,11 +6,11 @@ cluster-wide lock decides on the present state.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.management.listing import Listing, is_hidden
 from sheepdog.errors import InvalidParameters, VdiExists, VdiNotFound
@@ -22,7 +22,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.rates import Rate, imposed_rate, pack_tenants_rate, unpack_rate
-from sheepdog.model.schedule import Schedule, is_pattern, labelled_name, unpack_schedule
+from sheepdog.model.schedule import Schedule
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
     CACHE,
@@ -31,34 +31,31 @@ from sheepdog.model.settings import (
     INCOMPLETE,
     LABELS,
     LIMIT,
-    SCHEDULE,
     STREAM_RESTORE,
     TENANT_CACHE,
     TENANT_HOSTS,
     TENANT_LABELS,
     TOKEN,
-    TRASHED,
     WRITE_BACK,
     Change,
 )
 from sheepdog.model.sizes import format_size
 from sheepdog.model.tokens import Token, unpack_token
-from sheepdog.model.trash import Trashed
 from sheepdog.toolkit.volume_info import decode_name
 
 OBJECT_SHIFT_MAX = 24  # larger objects raise the memory that every node must allow for a request
 CEILING_BURST_S = 1.0
 FORMER_NAMES_MAX = 16  # of one volume
-WIDE_SCHEDULES_MAX = 64  # of one scope, by pattern or by labels
 
 
 class Terms:
     """The rules for a restricted scope."""
 
-    def __init__(self, vdis: Vdis, listing: Listing, clock: Clock) -> None:
+    def __init__(self, vdis: Vdis, listing: Listing, retained: RetainedVolumes, clock: Clock) -> None:
         self._state = vdis.state
         self._settings = vdis.settings
         self._listing = listing
+        self._retained = retained
         self._clock = clock
 
     def tokens(self, *, expired: bool = False) -> Iterator[Token]:
@@ -109,7 +106,7 @@ class Terms:
     def check_new_name(self, scope: Scope, name: bytes, *, had: bool = False) -> None:
         """Checks that the name would attract no client of another volume, and block no work of others.
 
-        :param had: the volume comes out of the trash under its own name, which may be older than the rules for names.
+        :param had: a retained volume returns under its own name, which may be older than the rules for names.
         """
         text, table, contains = decode_name(name), self._state.vdis, self._listing.contains
         if not had or name in names.OWN_NAMES:
@@ -122,13 +119,8 @@ class Terms:
         present = self._settings.present_name(name)
         if scope.labels and present != name and not contains(scope, present):
             raise VdiExists(f"another volume still answers to its former name {text}")  # its guests would come here
-        quoted = json.dumps(text)
-        for setting in self._settings.of(TRASHED).values() if scope.labels and not had else ():
-            entry = Trashed.unpack(setting.text) if quoted in (setting.text or "") else None
-            if entry is None or entry.name != text:
-                continue
-            if not scope.contains(text, labels.unpack(self._settings.trashed_text(entry.id, LABELS))):
-                raise VdiExists(f"another volume has the name {text} in the trash")
+        if scope.labels and not had and not all(one.was_in(scope) for one in self._retained.named(text)):
+            raise VdiExists(f"another volume has the name {text} in the trash")
 
     def surplus_names(self, name: bytes) -> list[Change]:
         """Removes former names of a volume that is about to be renamed, so that it keeps ``FORMER_NAMES_MAX``.
@@ -237,37 +229,7 @@ class Terms:
         hosts = (*barred, *(host for host in after.hosts if host not in imposed))
         return [Change(TENANT_HOSTS, identity, replace(own, hosts=hosts).pack())]
 
-    # ---- schedules
-
-    def owns_schedule(self, scope: Scope, name: bytes) -> bool:
-        """Whether a tenant of this scope has made the schedule of snapshots with that name."""
-        text = self._settings.text(SCHEDULE, name)
-        if text is None or '"tenant":' not in text:
-            return False
-        schedule = unpack_schedule(text)
-        wide = bool(schedule.labels) or is_pattern(decode_name(name))
-        return schedule.tenant == scope.key if wide else bool(schedule.tenant) and self._listing.contains(scope, name)
-
-    def schedule(self, scope: Scope, change: Change, *, by_token: bool) -> Change:
-        """What is stored when the tenant sets or removes a schedule of snapshots."""
-        name, text = change.name, decode_name(change.name)
-        if change.text is not None:
-            wanted = unpack_schedule(change.text)
-            if wanted.labels:
-                if text != labelled_name(wanted.labels, scope.prefix) or not labels.matches(
-                    wanted.labels, scope.labels
-                ):
-                    raise NotPermitted("a schedule by labels must name the caller's labels and prefix")
-            elif not is_pattern(text):
-                self.check_visible(scope, name)
-            elif not text.startswith(scope.prefix) or (scope.labels and not scope.prefix):
-                way = f"begin it with {scope.prefix!r}" if scope.prefix else "select the volumes by labels"
-                raise NotPermitted(f"the pattern {text} reaches beyond the caller's volumes; {way}")
-            own = replace(wanted, command="", tenant=scope.key, quota_bytes=scope.quota_bytes, by_token=by_token)
-            change = change._replace(text=own.pack())
-        if name in self._settings.of(SCHEDULE) and not self.owns_schedule(scope, name):
-            raise NotPermitted(f"the operator has set the schedule {text}")
-        return change
+    # ---- for ``Catalog.orders``
 
     def scope_of(self, schedule: Schedule) -> Scope:
         """The scope in which a tenant's schedule runs now.

@@ -9,13 +9,14 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import TypeAlias, overload
+from typing import NoReturn, TypeAlias, overload
 
-from sheepdog.contracts.command_fields import Answer, Command
-from sheepdog.contracts.modules.context import C, ClusterView, Finding, ModuleContext
+from sheepdog.contracts.command_fields import Answer
+from sheepdog.contracts.modules.context import ClusterView, Finding, ModuleContext
 from sheepdog.contracts.modules.hosts import Hosts, Member
 from sheepdog.contracts.modules.jobs import Jobs
 from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
+from sheepdog.contracts.modules.tenants import C, Charge, Tenants
 from sheepdog.contracts.modules.volumes import Catalog, Placement
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.catalog.commands import Commands
@@ -26,7 +27,7 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.jobs.runner import logging_errors
 from sheepdog.daemon.metadata.settings import Settings, lacks_module
 from sheepdog.errors import ConfigError
-from sheepdog.model.modules import OUR_MODULES, RELEASED, install_advice, place_of
+from sheepdog.model.modules import OUR_MODULES, RELEASED, Released, install_advice, place_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.wire.commands import DECLARED, OF_MODULES
@@ -50,6 +51,7 @@ class Context:
     placement: Placement
     hosts: Hosts
     member: Member
+    tenants: Tenants
     _essential: set[tuple[str, bytes]]
     _commands: Commands
     _sequencer: Sequencer
@@ -121,16 +123,29 @@ class Modules:
         for command, module in OF_MODULES.items():
             if not commands.knows(command):
                 commands.add(DECLARED[command], partial(self._refuse, module))
+                context.tenants.allow(DECLARED[command], charge=Charge.NOTHING)  # a tenant learns the reason too
         for name, released in RELEASED.items():
-            if released.keeps_deleted and name not in self.loaded:
-                commands.before_deletion.append(partial(self._refuse_deletion, name))
+            if name not in self.loaded:
+                self._stand_in(replace(context, name=name), released)
         context.add_findings(self._lacking)
 
     @property
     def _me(self) -> NodeId:
         return self._context.state.me.id
 
-    async def _refuse(self, module: str, command: Command) -> Answer:
+    def _stand_in(self, context: Context, released: Released) -> None:
+        """Protects the state of one of our modules that this node lacks."""
+        refuse = partial(self._refuse, context.name)
+        tables = [context.table(subject, TextFormat[str](str, str)) for subject in released.subjects]
+        context.tenants.accept(tables, refuse)
+        for table in tables:
+            context.tenants.show(table, refuse)  # an empty answer would say that the tenant has no rows
+        if (retains := released.retains) is not None:
+            volumes = context.table(retains.table, TextFormat(retains.record.pack, retains.record.unpack))
+            context.catalog.add_retained(volumes, retains.prefix, self._settings.trashed_text)
+            context.catalog.before_deletion(partial(self._refuse_deletion, context.name))
+
+    def _refuse(self, module: str, *_: object) -> NoReturn:
         raise lacks_module(self._me, module)
 
     async def _refuse_deletion(self, module: str, lock: ClusterLock, found: LookupResult) -> bool:

@@ -14,6 +14,7 @@ from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.commands import Commands
 from sheepdog.daemon.catalog.interface import VolumeContents
+from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.catalog.retiring import Retiring
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.features import AskAll
@@ -34,6 +35,7 @@ class NodeCatalog:
         self,
         vdis: Vdis,
         listing: Listing,
+        retained: RetainedVolumes,
         commands: Commands,
         listed: Callable[[], Awaitable[Sequence[ListedVdi]]],
         orders: Callable[..., Orders],
@@ -42,6 +44,8 @@ class NodeCatalog:
         self._listing = listing
         self.orders = orders
         self.listed = listed
+        self.snapshots = listing.snapshots_of
+        self.add_retained = retained.add
         self.find = vdis.find
         self.lookup = vdis.lookup
         self.header = vdis.header
@@ -96,7 +100,16 @@ class NodePlacement:
 class NodeMember:
     """Implements ``Member``."""
 
-    def __init__(self, membership: Membership, backend: Backend, rows: HostRows, ask_all: AskAll, clock: Clock) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        backend: Backend,
+        rows: HostRows,
+        ask_all: AskAll,
+        clock: Clock,
+        leaving: list[Callable[[], Collection[str]]],
+    ) -> None:
+        self._leaving = leaving
         self._membership = membership
         self._backend = backend
         self._ask_all = ask_all
@@ -134,6 +147,9 @@ class NodeMember:
 
     def failed_disks(self) -> Collection[str]:
         return self._backend.failed
+
+    def add_leaving_disks(self, paths: Callable[[], Collection[str]]) -> None:
+        self._leaving.append(paths)
 
     async def drain_disk(self, path: str | None) -> None:
         await self._backend.drain_disk(path)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 import anyio
@@ -17,12 +17,11 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
-from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.jobs.runner import logging_errors
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import DRAINING_DISK
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -36,11 +35,17 @@ class ClassMaps:
     """Of one sheep."""
 
     def __init__(
-        self, state: SheepState, membership: Membership, settings: Settings, backend: Backend, spawn: Spawn
+        self,
+        state: SheepState,
+        membership: Membership,
+        leaving: Sequence[Callable[[], Collection[str]]],
+        backend: Backend,
+        spawn: Spawn,
     ) -> None:
+        """:param leaving: what the modules pass to ``Member.add_leaving_disks``."""
         self._state = state
         self._membership = membership
-        self._settings = settings
+        self._leaving = leaving
         self._backend = backend
         self._spawn = spawn
         self._watching = False
@@ -61,12 +66,15 @@ class ClassMaps:
         await self._membership.begin_epoch()
 
     def own_sizes(self) -> dict[str, int]:
-        """The recorded size of this sheep's disks by class, without one that is being drained."""
+        """The recorded size of this sheep's disks by class, without those that a module is taking out of use."""
         state, store = self._state, self._backend.store
-        drained = self._settings.text(DRAINING_DISK, state.me.id.text.encode())
+        leaving = set[str]()
+        for paths in self._leaving:
+            with logging_errors("the leaving disks of a module"):
+                leaving.update(paths())
         sizes = Counter[str]()
         for path, size in store.weights().items() if store is not None and state.disk_classes else ():
-            if path in state.disk_classes and path != drained:
+            if path in state.disk_classes and path not in leaving:
                 sizes[state.disk_classes[path]] += max(size, 1)
         return dict(sizes)
 
