@@ -1,6 +1,7 @@
 """``dog cluster degraded-writes`` and ``sick-hosts`` on a cluster as ``sheep init`` makes it."""
 
 import json
+import re
 
 import pytest
 from scenes import MiB, write
@@ -79,3 +80,21 @@ def test_a_reboot_with_a_snapshot(fresh_cluster, count, redundancy):
     assert cluster.dog("vdi", "read", "-s", "first", "disk", node=2).stdout == before
     after = before[: 4 * MiB - 4096] + b"z" * 8192 + before[4 * MiB + 4096 :]
     assert cluster.dog("vdi", "read", "disk", node=2).stdout == after
+
+
+def test_a_clean_stop_leaves_nothing_to_compare(fresh_cluster):
+    """The host keeps the objects that were written just before it, although the guest writes them again."""
+    cluster = fresh_cluster(3, setup="init", thin=True, redundancy="3")
+    cluster.format()
+    say(cluster, "degraded-writes", "on")
+    cluster.dog("vdi", "create", "disk", "64M")
+    write(cluster, "disk", 0, b"x" * 64 * MiB)
+
+    cluster.stop(2)
+    write(cluster, "disk", 4 * MiB - 4096, b"y" * 8192)
+    known = cluster.sheep[2].log_bytes()
+    cluster.restart(2)
+    wait_until(lambda: cluster.dog("cluster", "health", check=False).returncode == 0, "a healthy cluster")
+
+    counts = re.findall(rb"(\d+) objects? to recover", cluster.sheep[2].log_since(known))
+    assert counts and sum(map(int, counts)) <= 4  # of 17

@@ -112,7 +112,7 @@ class ResyncScheduler:
 
     def drop_finished_notes(self) -> None:
         """Keeps only the notes of unfinished changes, so that this node compares fewer objects after a restart."""
-        if self._state.status is ClusterStatus.OK:  # as in ``tick``
+        if self._passes and self._state.status in (ClusterStatus.OK, ClusterStatus.KILLED):  # see ``tick``
             for _ in range(2):
                 self._divergent.turn(self._logs())
 
