@@ -496,3 +496,18 @@ def test_a_vacant_shard_is_not_decoded_during_a_write(on_disk):
                 nursery.start_soon(read, index)
 
     on_disk(scenario, copies="2:2")
+
+
+def test_nothing_moves_for_a_sick_host_without_a_spare(on_disk, moved):
+    """After the grace period too, the other nodes make no shards for positions that they will never serve."""
+
+    async def scenario(simulation, disk):
+        moved.clear()
+        await disk.set(SICK_HOSTS, simulation.nodes[2].node.id.text.encode(), ASIDE)
+        await disk.has_layout()
+
+        await trio.sleep(GRACE_S + 5)
+
+        assert disk.state.ring.vacancies.layout and not moved["fetched"]
+
+    on_disk(scenario, copies="2:2")

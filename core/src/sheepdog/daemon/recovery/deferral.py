@@ -82,12 +82,20 @@ class Deferral:
             return []
         return absent
 
+    @property
+    def keeps_sick(self) -> bool:
+        """Whether a sick member keeps its positions however long it takes, because no other zone can take them."""
+        return self._state.ring.zones < max(self._state.widths)
+
     async def deferred(self, keys: Iterable[ShardKey], awaited: Iterable[Awaited]) -> set[ShardKey]:
         """Those of the shards that would not belong here if the awaited nodes were members, and no layout applied."""
         state, me = self._state, self._state.me.id
         present, classes = self._present(), state.ring.plain.classes
-        nodes = [*(node for node in state.ring.nodes if node.id in present), *(one.node for one in awaited)]
-        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=classes)
+        nodes = {node.id: node for node in state.ring.nodes if node.id in present}
+        if self.keeps_sick:
+            nodes |= {node.id: node for node in state.members if node.id in state.ring.vacancies.sick}
+        nodes |= {one.node.id: one.node for one in awaited}
+        ring = weighted_ring(nodes.values(), state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=classes)
         found = set()
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:

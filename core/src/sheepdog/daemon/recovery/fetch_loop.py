@@ -104,7 +104,7 @@ class FetchLoop:
         while not self._halted(changes):
             self._run.waiting_for = awaited = tuple(self._awaited())
             # A sick node keeps its replicas while it may return, and while no other zone can take them.
-            keeps = state.me.id in state.ring.vacancies.sick and (awaited or state.ring.zones < max(state.widths))
+            keeps = state.me.id in state.ring.vacancies.sick and (awaited or self._deferral.keeps_sick)
             if not is_announced and not keeps and (self._catch_up is None or self._catch_up.is_ready):
                 with suppress(SheepdogError):
                     await self._announce(epoch)
