@@ -14,6 +14,7 @@ from importlib.resources import files
 from shutil import which
 
 from sheepdog.toolkit.options import split_options
+from sheepdog_cli.closed_pipe import quiet_on_closed_pipe
 from sheepdog_cli.sheep import config_file
 from sheepdog_cli.sheep.arguments import Arguments, Refused
 from sheepdog_cli.sheep.setup.account import NBD_GROUP, USER
@@ -100,6 +101,7 @@ def _quoted(path: str) -> str:
     return text if text == path and not set(text) & set(" \t';") else f'"{text}"'
 
 
+@quiet_on_closed_pipe()
 def main() -> None:
     """Prints the unit; the words after the command are the configuration file, and ``--user``."""
     words = [word for word in sys.argv[1:] if word != "--user"]

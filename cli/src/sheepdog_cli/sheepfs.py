@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from sheepdog import plugins
 from sheepdog.client.connection import format_address
 from sheepdog.errors import SheepdogError
+from sheepdog_cli.closed_pipe import quiet_on_closed_pipe
 from sheepdog_cli.dog.contact import Address, contacted, parse_address, parse_port
 from sheepdog_cli.dog.declarations import CERTIFICATE
 from sheepdog_cli.dog.session import Quit, complain
@@ -34,6 +35,7 @@ OPTIONS = (
 )
 
 
+@quiet_on_closed_pipe()
 def main() -> None:
     """The console script."""
     sys.exit(run(sys.argv))

@@ -7,9 +7,12 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 
+from sheepdog_cli.closed_pipe import quiet_on_closed_pipe
+
 COMPLETION_VARIABLE = "_DOG_COMPLETE"
 
 
+@quiet_on_closed_pipe()
 def main() -> None:
     """The console script: ends the process with dog's exit code."""
     # Imports are most of a short command's work, and they make no garbage. Frozen objects are also skipped at exit.
@@ -30,16 +33,9 @@ def main() -> None:
     protect_terminal()
     try:
         code = run(sys.argv)
-        sys.stdout.flush()
-    except BrokenPipeError:
-        from sheepdog_cli.dog.session import EXIT_SYSTEM
-
-        # The reader closed the pipe. Without this, Python would report the error again when it flushes at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        code = EXIT_SYSTEM
+        sys.stdout.flush()  # it can wait for a slow reader, and be interrupted
     except KeyboardInterrupt:
         code = 130
-    sys.stderr.flush()
     sys.exit(code)
 
 

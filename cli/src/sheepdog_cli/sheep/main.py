@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from sheepdog.daemon.config import SheepConfig
+from sheepdog_cli.closed_pipe import quiet_on_closed_pipe
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, getopt
 from sheepdog_cli.sheep import config_file
 from sheepdog_cli.sheep.arguments import Arguments, Asked, Refused
@@ -101,6 +102,7 @@ def _config_file(program: str, words: Sequence[str]) -> str | None:
     return file
 
 
+@quiet_on_closed_pipe()
 def main() -> None:
     """The console script."""
     if sys.argv[1:2] and sys.argv[1] in SETUP:
