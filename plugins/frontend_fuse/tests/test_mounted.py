@@ -3,7 +3,6 @@
 import errno
 import os
 import random
-import re
 import shutil
 import signal
 import subprocess
@@ -22,7 +21,6 @@ from sheepdog.testing.processes.server import missing_service
 pytestmark = pytest.mark.processes
 MiB = 1024 * 1024
 BIN = Path(sys.executable).parent
-DOCS = Path(__file__).parents[3] / "docs" / "mount.md"
 USER = 65534
 
 
@@ -99,26 +97,6 @@ def server(place):
         if b"mount" in words and os.fsencode(place) in words:
             return int(entry.parent.name)
     raise AssertionError(f"nobody serves {place}")
-
-
-@pytest.mark.slow
-def test_the_page(cluster, places, tmp_path):
-    """The commands of docs/mount.md do what it says."""
-    (script,) = re.findall(r"```sh\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)
-    host, _, port = cluster.address().rpartition(":")
-    environment = {
-        **os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "SHEEPDOG_DOG_ADDR": host, "SHEEPDOG_DOG_PORT": port,
-    }  # fmt: skip
-    script = script.replace("/mnt/", f"{places}/")
-    done = subprocess.run(
-        ["bash", "-ex"], input=script, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False
-    )
-
-    assert done.returncode == 0, done.stderr
-    assert cluster.address() in done.stdout
-    assert os.stat(tmp_path / "alpha.img").st_blocks * 512 < 48 * MiB
-    listed = cluster.dog("vdi", "list", "-r").stdout.decode()
-    assert " alpha " in listed and " beta " not in listed
 
 
 def test_one_disk(cluster, mount):

@@ -331,25 +331,6 @@ def test_thousands_of_keys():
 
 
 @pytest.mark.slow
-def test_the_manual(service, home):
-    """What docs/http.md tells people to type does what it says."""
-    _, environment = home
-    text = (Path(__file__).parents[3] / "docs" / "http.md").read_text(encoding="utf-8")
-    s3, swift = (
-        block.replace("127.0.0.1:8000", service.hosts[1]) for block in re.findall("```sh\n(.*?)```", text, re.S)
-    )
-    environment |= {"RESTIC_PASSWORD": "of the test", "SECRET": service.secret}
-
-    listed = run("bash", "-ec", s3.partition("\n")[2], environment=environment)  # the first line names the keys
-    assert "config" in listed.splitlines() and "snapshots/" in listed
-    login, _, rest = swift.partition("\n")
-    answer = run("bash", "-ec", login, environment=environment)
-    token = re.search("(?i)x-auth-token: (.*)", answer)[1]
-    listed = run("bash", "-ec", rest, environment={**environment, "TOKEN": token})
-    assert listed == "2026/name\n"
-
-
-@pytest.mark.slow
 def test_space_comes_back(service):
     """What was deleted takes no space soon afterwards, whichever sheep has served it."""
     service.s3(0).create_bucket(Bucket="space")

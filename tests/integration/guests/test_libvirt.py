@@ -143,7 +143,7 @@ def test_a_guest_lives_as_documented(cluster: SheepCluster, hosts: list[Host]) -
     wait_until(lambda: not [here.run(*words, check=False) for words in when_idle][-1].returncode, "the new size")
     here.io("write -P 2 39M 64k")
 
-    (command,) = re.findall(r"^    (virsh migrate .*) qemu\+ssh:", TEXT, re.MULTILINE)
+    (command,) = re.findall(r"^(virsh migrate .*) qemu\+ssh:", TEXT, re.MULTILINE)
     with reserve_port() as held:
         port = held.getsockname()[1]
     place = ["--migrateuri", f"tcp:127.0.0.1:{port}", "--listen-address", "127.0.0.1"]

@@ -4,12 +4,11 @@ import json
 import random
 import shutil
 import subprocess
-import textwrap
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import pytest
+from tests.guides import blocks
 from thrift import dog_with_cheap_keys
 
 from sheepdog.client.nbd import NbdClient
@@ -20,7 +19,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 MiB = 1 << 20
 HEADER = 4 * MiB
 PATTERN = b"nobody may read this"
-PAGE = Path(__file__).parents[3] / "docs/encryption.md"
 PROGRAMS = {"qemu-img": "qemu-utils", "fio": "fio", "cryptsetup": "cryptsetup-bin"}
 
 
@@ -121,7 +119,7 @@ def test_images_without_a_key(cluster, tmp_path, secret):
     cluster.dog("vdi", "write", "--encrypted", "copy", input=stored)
     refused = cluster.dog("vdi", "write", "--encrypted", "copy", input=bytes(MiB), check=False)
     (tmp_path / "alice.luks").write_bytes(stored)
-    rescue = textwrap.dedent(PAGE.read_text().split("put the zeros back:\n\n")[1].split("\n\n")[0])
+    rescue = blocks("encryption.md")[-1].text
     run("bash", "-ec", rescue.replace("reencrypt --", "reencrypt -q --"), cwd=tmp_path, input="correct horse")
 
     plain = bytearray(40 * MiB)
