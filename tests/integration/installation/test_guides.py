@@ -194,10 +194,8 @@ def test_s3_swift_and_backups(site):
 def test_mount(site):
     """The page's file system is in a volume, and in the image that was copied from its snapshot."""
     needs("fusermount3")
-    devices = (
-        "cd /dev; mknod fuse c 10 229; mknod loop-control c 10 237; for n in {0..255}; do mknod loop$n b 7 $n; done"
-    )
-    site.run(1, f"({devices}) 2>/dev/null; test -c /dev/fuse")
+    site.run(1, "mknod /dev/fuse c 10 229 && mknod /dev/loop-control c 10 237")
+    site.run(1, "for n in {0..255}; do test -e /dev/loop$n || mknod /dev/loop$n b 7 $n; done")
 
     assert "10.0.0.3" in site.follow(*blocks("mount.md"))
     assert site.run(1, "debugfs -R 'cat greeting' alpha.img").stdout == b"hello\n"
@@ -273,6 +271,18 @@ def test_faults_and_upgrade(site):
     site.follow(*blocks("upgrade.md"))
 
     assert site.is_whole(1)
+
+
+def test_only_data_disk(site):
+    """A host of the tutorial gets a new data disk, and recovery fills it."""
+    load(site, "web01")
+    site.run(1, HEALTHY)
+    (site.values["UUID"],) = (disk.name for disk in site.path(3, "/var/lib/sheepdog-disks").iterdir())
+    pull = partial(site.run, 3, "wipefs --all /dev/sdb")
+
+    site.follow(*blocks("runbooks.md", "## Replace the only data disk"), before={"mkfs.ext4": pull})
+
+    assert site.is_whole(3) and site.run(3, "findmnt /dev/sdc").stdout
 
 
 def test_maintenance(site):
