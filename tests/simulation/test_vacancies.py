@@ -315,6 +315,7 @@ def test_a_standby_replica_is_no_source(on_disk, held):
 
         await Scene(simulation).crash()
         await Scene(simulation).start(0)
+        await simulation.until(lambda: simulation.nodes[0].sheep.control.membership.admitted, "the old sessions to end")
         await simulation.client("admin").succeed(Request(Op.FORCE_RECOVER, proto=SHEEP_PROTO_VER, data_length=MiB))
         await trio.sleep(5)
 

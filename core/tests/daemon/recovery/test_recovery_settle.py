@@ -343,7 +343,7 @@ async def test_decision_stays_in_its_epoch():
     class Undo:
         epoch = 1
 
-        def members(self):
+        def members(self, oid):
             return nodes
 
         def ask(self, node, oid, number, done):
