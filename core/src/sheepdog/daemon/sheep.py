@@ -159,7 +159,7 @@ class SheepParts:
     resting: Callable[[], None] = lambda: None  # called on a worker thread, when no request came for a while
     disk_watch: DiskWatch | None = None
     work_waiting: Callable[[], int] = lambda: 0  # for the worker threads
-    shortages: Callable[[], Sequence[Shortage]] = tuple  # called on a worker thread
+    shortages: Callable[[], Sequence[Shortage]] | None = None  # called on a worker thread
     passphrases: Passphrases | None = None  # of encrypted volumes
     modules: Hooks = field(default_factory=dict)
     run_dog: RunDog | None = None
@@ -401,7 +401,8 @@ class Sheep:
             **self.standby_paths.facts(),
         }
         facts |= await self.directories.facts()
-        facts["shortages"] = [tuple(one) for one in await self.parts.services.executor.run(self.parts.shortages)]
+        if self.parts.shortages is not None:
+            facts["shortages"] = [tuple(one) for one in await self.parts.services.executor.run(self.parts.shortages)]
         if Detail.LOADS in details:
             facts["loads"] = pack_loads(self.measuring.loads())
         if Detail.VOLUME_LOADS in details:
