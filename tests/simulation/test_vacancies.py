@@ -512,3 +512,25 @@ def test_nothing_moves_for_a_sick_host_without_a_spare(on_disk, moved):
         assert disk.state.ring.vacancies.layout and not moved["fetched"]
 
     on_disk(scenario, copies="2:2")
+
+
+def test_a_standby_that_ends_within_a_layout_leaves_no_live_shard(on_disk, held):
+    """A host fails during a join. The shards that the others have made for the join would miss the next writes."""
+
+    async def scenario(simulation, disk):
+        await simulation.start(1)
+        await trio.sleep(5)
+
+        await simulation.kill(2)
+        await simulation.until(lambda: disk.state.ring.vacancies.vacant, "the failure")
+        await trio.sleep(2)
+
+        for node in (simulation.nodes[number] for number in (0, 1, 3)):
+            locate, standby = node.sheep.placer.locator(disk.state.ring), node.sheep.recovery.shared.standby
+            live = [key for key in list(disk.stores[node.number].keys()) if is_data(key.oid)]
+            assert all(locate(key.oid) == key.index or key in standby for key in live)
+        await disk.write_all()
+        held.clear()
+        await disk.check()
+
+    on_disk(scenario, copies="2:2")

@@ -264,7 +264,7 @@ class CatchUp:
         await self._shared.save(self._executor)
         standby.end()
         self._sources, self._behind = None, {}
-        self._marker.update_gate()
+        self._marker.standby_ended()
 
 
 def _batches(oids: Sequence[int], changes: Changes) -> Iterator[list[int]]:

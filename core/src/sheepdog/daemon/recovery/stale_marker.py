@@ -109,8 +109,12 @@ class StaleMarker:
         if self._shared.standby.is_due:
             self._shards.gate = self._doubtful
 
-    def update_gate(self) -> None:
-        """Opens the gate if only the standby, which has ended, kept it closed."""
+    def standby_ended(self) -> None:
+        """Makes the next check read the store, and opens the gate if only the standby kept it closed.
+
+        The rings do not show the former standby shards. Those that the node does not serve would miss writes.
+        """
+        self._checked = None
         if len(self._rings) <= 1 and not self._given_again():
             self._shards.gate = None
 
