@@ -180,7 +180,7 @@ class Sheep:
         services = parts.services
         clock = services.clock
         self.batcher = Batcher()
-        self.state = SheepState(me, config.vnode_mode)
+        self.state = SheepState(me, config.vnode_mode, self.batcher)
         self.stats = Stats()
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.batcher, self.spawn, clock.monotonic)
@@ -410,8 +410,7 @@ class Sheep:
         return facts
 
     def _state_changed(self) -> None:
-        with self.batcher:  # like every event from outside
-            self._follow_state()
+        self.batcher.defer(self._follow_state)  # it ends the requests to former members, which are then retried
 
     def _follow_state(self) -> None:
         state = self.state

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model import anchors
@@ -38,8 +39,12 @@ def always() -> bool:
 class SheepState:
     """The shared state of one daemon. Observers are called, on the loop, right after ``install`` swapped the view."""
 
-    def __init__(self, me: Node, mode: VnodeMode = VnodeMode.NODE) -> None:
-        """:param mode: what vnodes belong to, and so how long node records are; never changes."""
+    def __init__(self, me: Node, mode: VnodeMode = VnodeMode.NODE, batcher: Batcher | None = None) -> None:
+        """
+        :param mode: what vnodes belong to, and so how long node records are; never changes.
+        :param batcher: that of the observers.
+        """
+        self._batcher = batcher or Batcher()
         self.me = me
         self._host = me.id.host
         self.mode = mode
@@ -188,7 +193,10 @@ class SheepState:
         return 1 << max(self.block_size_shift, self.vdis.shift_max)
 
     def observe(self, changed: Callable[[], None]) -> None:
-        """Registers ``changed()``, which is called after every change of status, epoch or ring."""
+        """Registers ``changed()``, which is called after every change of status, epoch or ring.
+
+        It must start or end requests only through ``Batcher.defer``, because other parts do not know the change yet.
+        """
         self._observers.append(changed)
 
     def install(
@@ -198,8 +206,13 @@ class SheepState:
         epoch: int | None = None,
         members: tuple[Node, ...] | None = None,
         ring: Ring | None = None,
+        recover: Callable[[], None] = lambda: None,
     ) -> None:
-        """Installs a new view. There is no await between the assignments, so no task sees only a part of it."""
+        """Installs a new view. There is no await between the assignments, so no task sees only a part of it.
+
+        :param recover: tells recovery, after the observers and before any waiting request resumes. Such a request could
+            otherwise read a replica that recovery is about to mark stale.
+        """
         if members is not None:
             self.members = members
         if ring is not None:
@@ -214,5 +227,7 @@ class SheepState:
         if status is not None:
             self.status = status
             self.has_served = self.has_served or status is ClusterStatus.OK
-        for changed in self._observers:
-            changed()
+        with self._batcher:
+            for changed in self._observers:
+                changed()
+            recover()

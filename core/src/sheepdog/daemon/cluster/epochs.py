@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Clock
@@ -186,12 +187,11 @@ class Epochs(SessionOwner):
         await self._record_epoch(epoch)
         await witnessed(self.log, epoch, old_ring, ring, self._witnesses)
         change()
-        state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring)
-        self.log.clean = False
+        recover = partial(self._recover_from, old_ring)
+        state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring, recover=recover)
         logger.info("epoch=%d members=%d zones=%d", epoch, len(ring.nodes), ring.zones)
         if vacancies.layout:
             logger.info("replicas stay on %s", ", ".join(node.id.text for node in vacancies.serving))
-        self._backend.recovery.membership_changed(old_ring, True)
         self._fetch_epochs()
         if self.oldest:
             self.send_soon(messages.STAMP, e=self.log.stamp())
@@ -207,17 +207,20 @@ class Epochs(SessionOwner):
         await self.metadata.begin(state.epoch)
         await self._record_epoch(state.epoch)
         ring = self._ring()
-        state.install(status=ClusterStatus.OK, members=self._nodes(), ring=ring)
+        state.install(status=ClusterStatus.OK, members=self._nodes(), ring=ring, recover=self._continue_epoch)
         logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
-        self._continue_epoch(ring)
         self._fetch_epochs()
 
-    def _continue_epoch(self, ring: Ring) -> None:
+    def _recover_from(self, old_ring: Ring) -> None:
+        self.log.clean = False
+        self._backend.recovery.membership_changed(old_ring, True)
+
+    def _continue_epoch(self) -> None:
         recovery, clean, self.log.clean = self._backend.recovery, self.log.clean, False
         if clean:
             recovery.resumed()
         else:
-            recovery.membership_changed(ring, False)
+            recovery.membership_changed(self.state.ring, False)
 
     async def formatted(self, time: int) -> None:
         """Begins epoch 1 with the present members after a format. There is nothing to recover."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import anyio
@@ -276,18 +277,20 @@ class Joining(Epochs):
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
             await self._record_epoch(transfer.epoch)
-        ring = self._ring()
-        state.install(status=transfer.status, epoch=transfer.epoch, members=self._nodes(), ring=ring)
-        if transfer.status is ClusterStatus.OK:
-            if transfer.advanced:
-                self._backend.recovery.membership_changed(Ring(transfer.before_nodes, self.classes), True)
-                self.log.clean = False
-            else:
-                self._continue_epoch(ring)
+        ring, recover = self._ring(), partial(self._recover_after_join, transfer)
+        state.install(status=transfer.status, epoch=transfer.epoch, members=self._nodes(), ring=ring, recover=recover)
         self._attach()
         self.send_soon(messages.READY)
         self._fetch_epochs()
         logger.info("joined: epoch=%d status=%s members=%d", state.epoch, state.status.name, len(state.members))
+
+    def _recover_after_join(self, transfer: Transfer) -> None:
+        if transfer.status is not ClusterStatus.OK:
+            return
+        if transfer.advanced:
+            self._recover_from(Ring(transfer.before_nodes, self.classes))
+        else:
+            self._continue_epoch()
 
     def _attach(self) -> None:
         """Makes this sheep take part in changes and in the cluster-wide lock."""
