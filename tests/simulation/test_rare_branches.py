@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.attempts import Operation
 from sheepdog.daemon.recovery.fetch import Finder, Found
@@ -13,6 +14,7 @@ from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
+from sheepdog.errors import ObjectNotFound, RequestError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.testing.simulation import SimulationFailed
@@ -197,4 +199,55 @@ def test_lost_object_of_a_deleted_volume(monkeypatch):
 
         assert list(missing.in_vain) == [ShardKey(kept)]
 
+    run(scenario)
+
+
+def test_waiting_requests_resume_after_recovery_knows_the_epoch(monkeypatch):
+    """Before that, the node would serve a replica that belongs here again, and has missed the previous epoch."""
+
+    async def scenario(simulation):
+        one = await OneObject().make(simulation)
+        sheep, events = one.gateway.sheep, []
+        changed, forget = sheep.recovery.membership_changed, sheep.peers.forget
+        monkeypatch.setattr(sheep.recovery, "membership_changed", lambda *why: (changed(*why), events.append("known")))
+        monkeypatch.setattr(sheep.peers, "forget", lambda nodes: (events.append("links failed"), forget(nodes)))
+        request = Operation()
+        request.start, request.due = lambda: events.append("resumed"), float("inf")
+        sheep.gateway.parked.add(request)
+
+        await one.holders[0].kill()
+        await simulation.until(lambda: "known" in events, "the next epoch")
+
+        assert events == ["known", "resumed", "links failed"]
+
+    run(scenario)
+
+
+def test_clone_of_a_snapshot_whose_inode_returns(monkeypatch):
+    """The command has begun without the snapshot's size. It fails, and does not make a volume of 0 bytes."""
+    read, make, absent = Vdis.complete_header, Vdis.make, set()
+
+    async def read_if_present(vdis, vid):
+        if vid in absent:
+            raise ObjectNotFound("its nodes are absent")
+        return await read(vdis, vid)
+
+    def make_after_the_return(*arguments, **options):
+        absent.clear()
+        return make(*arguments, **options)
+
+    async def scenario(simulation):
+        await OneObject().make(simulation)
+        manager = api(simulation, 0)
+        snapshot = await manager.take_snapshot("disk", "first")
+        absent.add(snapshot.vid)
+
+        with pytest.raises(RequestError, match="cannot be read"):
+            await manager.clone_snapshot(snapshot, "clone")
+
+        absent.clear()
+        assert (await manager.clone_snapshot(snapshot, "clone")).size_bytes == snapshot.size_bytes
+
+    monkeypatch.setattr(Vdis, "complete_header", read_if_present)
+    monkeypatch.setattr(Vdis, "make", make_after_the_return)
     run(scenario)

@@ -76,7 +76,7 @@ class Listing:
         await self._settings.complete()
         for _ in range(ATTEMPTS_MAX):
             if command.snapshot is not None:
-                vid = (await self.snapshot(command.snapshot, scope)).vdi_id
+                vid = (await self._find_snapshot(command.snapshot, scope)).vdi_id
             elif command.identity is not None:
                 vid = await self._find_id(command.identity, scope)
             else:
@@ -123,10 +123,22 @@ class Listing:
         return scope.contains(decode_name(name), its)
 
     async def snapshot(self, identity: str, scope: Scope) -> InodeHeader:
-        """The snapshot with that stable id. If its inode is unavailable, the header has only what the table knows.
+        """The snapshot with that stable id.
 
         :raises TagNotFound: there is none in the scope.
+        :raises RequestError: VDI_READ, its inode is unavailable.
         """
+        header = await self._find_snapshot(identity, scope)
+        if not header.create_time:
+            raise RequestError(
+                f"the snapshot {header.snap_id} of {decode_name(header.name)} cannot be read now; "
+                "'dog cluster health' shows which hosts are missing",
+                result=Result.VDI_READ,
+            )
+        return header
+
+    async def _find_snapshot(self, identity: str, scope: Scope) -> InodeHeader:
+        """As ``snapshot``, but if the inode is unavailable, the header has only what the table knows."""
         await self._learn_names([vid_in(identity)])
         known = self._live(vid_in(identity))
         header = await self._header(known) if known is not None and known.snapshot else None
