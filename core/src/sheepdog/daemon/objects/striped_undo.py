@@ -323,7 +323,7 @@ class ShardUndo:
             if shards is not None and (log := shards.store.log) is not None:
                 # After the change itself, which may be on its way to the journal still.
                 key = record.key if record is not None else ShardKey(oid)
-                shards.run(key, partial(log.keep_change, oid, number), done)
+                shards.run(key, partial(log.keep_change, oid, number), done, alters=False)
             else:
                 done(0, None)
             return

@@ -77,8 +77,8 @@ class CatchUp:
 
     @property
     def is_ready(self) -> bool:
-        """Whether a last round would be short, or as short as it can get."""
-        return not self._standby or not self._rounds_left
+        """Whether a last round would be short, or as short as it can get. A sick node will serve nothing."""
+        return not self._standby or not self._rounds_left or self._is_sick()
 
     # ---- the beginning
 
@@ -133,8 +133,10 @@ class CatchUp:
             self._follow_soon()
 
     def _may_follow(self) -> bool:
-        state = self._state
-        return bool(self._standby) and not self._standby.is_due and state.me.id not in state.ring.vacancies.sick
+        return bool(self._standby) and not self._standby.is_due and not self._is_sick()
+
+    def _is_sick(self) -> bool:
+        return self._state.me.id in self._state.ring.vacancies.sick
 
     def _follow_soon(self) -> None:
         if self._may_follow() and not self._following:
@@ -171,7 +173,10 @@ class CatchUp:
             for _ in range(PARALLEL):
                 tasks.start_soon(fetch)
         is_short = self._clock.monotonic() - began_s < SHORT_S
-        self._rounds_left = 0 if is_short else max(self._rounds_left - 1, 0)
+        if self._passes.is_running:  # its fetches hold changes back, and take a part of the allowed rate
+            self._rounds_left = ROUNDS_MAX
+        else:
+            self._rounds_left = 0 if is_short else max(self._rounds_left - 1, 0)
 
     async def _pull(self) -> bool:
         """Adds the new changes to ``_behind``. False if too many records are missing."""
@@ -215,7 +220,7 @@ class CatchUp:
         return missing
 
     def _is_being_fetched(self, key: ShardKey) -> bool:
-        return key in self._passes.current or self._missing.under_way(key)
+        return key in self._passes.batched or self._missing.under_way(key)
 
     # ---- the end
 

@@ -212,8 +212,10 @@ class Missing:
         is_standby = self._shared.standby.takes(key)
         if not placement.local and not is_standby:
             return Result.OLD_NODE_VER
+        if not placement.identical and is_standby:
+            return await self._standby_shards.make(key, placement, newest)
         if not placement.identical:
-            return await (self._standby_shards.make if is_standby else self._fetch_shard)(key, placement)
+            return await self._fetch_shard(key, placement)
         key = ShardKey(oid)
         if newest and placement.object_bytes >= COMPARE_BYTES_MIN and await self._revive(key, placement, newest):
             return 0

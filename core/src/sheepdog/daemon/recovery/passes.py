@@ -42,8 +42,9 @@ class Passes:
         self._parallel = parallel
         self.paused = False
         """The last pass has left shards out because a disk is nearly full."""
-        self.current: Set[ShardKey] = frozenset()
-        """The shards that may be under way."""
+        self.batched: Set[ShardKey] = frozenset()
+        """The shards that may be under way in batches."""
+        self.is_running = False
 
     async def run(self, deferred: Set[ShardKey], halted: Callable[[], bool]) -> None:
         """Runs one pass, which ends early if ``halted()`` is true."""
@@ -64,20 +65,30 @@ class Passes:
                     self.paused = paused
                     await missing.bring(key)
 
-        while not halted() and (some := list(islice(listed, AT_ONCE))):
-            self.current = frozenset(some)
-            if self._batches and self._marker and self._batches.usable and not self._pace.throttle()[2]:
-                missing.arrived(await self._batches.revive(some, self._marker.handed))
-                due = [key for key in some if key in missing.todo and key not in missing.misplaced]
-                missing.arrived(await self._batches.fetch([k for k in due if not await self._pauses(k)], halted))
-            left = (key for key in some if key in missing.todo)
-            async with anyio.create_task_group() as tasks:
-                for _ in range(self._parallel):
-                    tasks.start_soon(work, left)
-        self.current = frozenset()
+        self.is_running = True
+        try:
+            while not halted() and (some := list(islice(listed, AT_ONCE))):
+                await self._try_batches(some, halted)
+                left = (key for key in some if key in missing.todo)
+                async with anyio.create_task_group() as tasks:
+                    for _ in range(self._parallel):
+                        tasks.start_soon(work, left)
+        finally:
+            self.is_running = False
         if paused and not self.paused:
             logger.warning("recovery pauses, because a disk is nearly full; objects left: %d", len(missing.todo))
         self.paused = paused
+
+    async def _try_batches(self, keys: list[ShardKey], halted: Callable[[], bool]) -> None:
+        if not (self._batches and self._marker and self._batches.usable) or self._pace.throttle()[2]:
+            return
+        missing, self.batched = self._missing, frozenset(keys)
+        try:
+            missing.arrived(await self._batches.revive(keys, self._marker.handed))
+            due = [key for key in keys if key in missing.todo and key not in missing.misplaced]
+            missing.arrived(await self._batches.fetch([key for key in due if not await self._pauses(key)], halted))
+        finally:
+            self.batched = frozenset()
 
     async def _pauses(self, key: ShardKey) -> bool:
         try:

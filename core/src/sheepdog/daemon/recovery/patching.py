@@ -40,7 +40,7 @@ def shard_from(scheme: RedundancyScheme, parts: Mapping[int, Buffer], index: int
     return known[index] if index in known else scheme.rebuild(index, known)
 
 
-def _has_fingerprints(placement: Placement) -> bool:
+def has_fingerprints(placement: Placement) -> bool:
     size, linear = placement.shard_bytes, bool(placement.scheme.field_polynomial)
     return fingerprints.AVAILABLE and linear and worth_comparing(size) and not size & INSIDE
 
@@ -72,7 +72,7 @@ class Patcher:
         :param there: what each node has answered when it was asked for its live shard.
         :raises SheepdogError: a node does not answer, or the epoch has changed.
         """
-        if not _has_fingerprints(placement):
+        if not has_fingerprints(placement):
             return None
         versions = {index: answer.version for index, answer in there.items() if answer.version}
         stale = [index for index, answer in there.items() if answer.content is None]
@@ -92,7 +92,7 @@ class Patcher:
 
     async def disagree(self, oid: int, placement: Placement) -> bool:
         """Whether the fingerprints show that the live shards do not fit together, as they do during a write, too."""
-        if not _has_fingerprints(placement) or self._shared.needs_resync(oid):
+        if not has_fingerprints(placement) or self._shared.needs_resync(oid):
             return False
         ask, scheme = self._finder.ask_fingerprints, placement.scheme
         asked = {at: partial(ask, node, ShardKey(oid, at), placement, LIVE) for at, node in placement.positions.items()}

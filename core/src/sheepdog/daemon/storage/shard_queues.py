@@ -103,10 +103,13 @@ class ShardQueues:
 
         self._executor.submit(work, finished)
 
-    def run(self, key: ShardKey, work: Work, done: Done) -> None:
-        """Runs ``work()`` on a worker thread, in the shard's queue."""
+    def run(self, key: ShardKey, work: Work, done: Done, *, alters: bool = True) -> None:
+        """Runs ``work()`` on a worker thread, in the shard's queue.
+
+        :param alters: it may change any block. Otherwise it changes none.
+        """
         self.touched.add(key)
-        self._change(key, work, done)
+        self._change(key, work, done, None if alters else (0, 0))
 
     def occupy(self, key: ShardKey, start: Callable[[Done], None], done: Done, *, alters: bool = True) -> None:
         """Queues a change of several steps, which begins with ``start(finish)`` and ends with ``finish``.
