@@ -65,6 +65,7 @@ from sheepdog.daemon.requests.server import Server
 from sheepdog.daemon.requests.spans import Spans
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.requests.trials import Trials
+from sheepdog.daemon.runtime.awaiting import SharedQuery
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.pulse import Pulse
 from sheepdog.daemon.runtime.spawner import Spawner
@@ -176,6 +177,7 @@ class Sheep:
         self.exit_code = 0
         self._stopping = anyio.Event()
         self._reason = ""
+        self._shortages = SharedQuery[Shortage]()
         self.spawn = Spawner()
         services = parts.services
         clock = services.clock
@@ -402,7 +404,8 @@ class Sheep:
         }
         facts |= await self.directories.facts()
         if self.parts.shortages is not None:
-            facts["shortages"] = [tuple(one) for one in await self.parts.services.executor.run(self.parts.shortages)]
+            shortages = await self._shortages.run(self.parts.services.executor, self.parts.shortages)
+            facts["shortages"] = [tuple(one) for one in shortages]
         if Detail.LOADS in details:
             facts["loads"] = pack_loads(self.measuring.loads())
         if Detail.VOLUME_LOADS in details:

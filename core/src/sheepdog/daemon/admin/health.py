@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.requests.decoding import sized
-from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.runtime.awaiting import SharedQuery, each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.features import KNOWN
@@ -49,15 +49,6 @@ def unpack_load(packed: list[Any]) -> Load:
     return Load(Durations(tuple(counts), seconds), size, failed)
 
 
-@dataclass(slots=True)
-class _DiskQuery:
-    """A running query of the disks."""
-
-    ended: anyio.Event = field(default_factory=anyio.Event)
-    disks: Sequence[DiskInfo] = ()
-    error: Exception | None = None
-
-
 @dataclass(eq=False, repr=False)
 class Health:
     """Reports the facts of this moment, and asks other nodes for theirs.
@@ -75,29 +66,7 @@ class Health:
     sources: list[Source]
 
     def __post_init__(self) -> None:
-        self._query: _DiskQuery | None = None
-
-    async def _disks(self) -> Sequence[DiskInfo]:
-        """The state of the disks.
-
-        Concurrent callers share one query, so a hanging disk holds only one worker thread.
-        """
-        query, store = self._query, self._backend.store
-        if store is None:
-            return ()
-        if query is None:
-            query = self._query = _DiskQuery()
-            self._backend.executor.submit(store.disks, self._query_ended)
-        await query.ended.wait()
-        if query.error is not None:
-            raise query.error
-        return query.disks
-
-    def _query_ended(self, error: Exception | None, disks: Sequence[DiskInfo] | None) -> None:
-        query, self._query = self._query, None
-        assert query is not None, "a query has ended that was not started"
-        query.error, query.disks = error, disks or ()
-        query.ended.set()
+        self._disks = SharedQuery[DiskInfo]()
 
     async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:
         """What each of the nodes says about its health, in their order."""
@@ -157,7 +126,7 @@ class Health:
         state, backend = self._state, self._backend
         recovery = backend.recovery.status()
         proof = self._transport.proof
-        disks = await self._disks()
+        disks = () if backend.store is None else await self._disks.run(backend.executor, backend.store.disks)
         facts = {
             "version": self._version,
             "knows": sorted(KNOWN),

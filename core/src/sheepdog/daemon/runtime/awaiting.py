@@ -1,13 +1,15 @@
-"""How the control plane awaits a callback of the data path, or several calls at once."""
+"""How the control plane awaits a callback of the data path, several calls at once, or a shared query."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import TypeVar
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
 
 import anyio
 
+from sheepdog.contracts.services import Executor
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.errors import SheepdogError
 
@@ -53,3 +55,33 @@ async def each(calls: Mapping[K, Callable[[], Awaitable[V]]], *, at_once: int | 
     if trouble:
         raise trouble[0]
     return results
+
+
+@dataclass(slots=True)
+class _Query(Generic[V]):
+    ended: anyio.Event = field(default_factory=anyio.Event)
+    rows: Sequence[V] = ()
+    error: Exception | None = None
+
+
+class SharedQuery(Generic[V]):
+    """Concurrent callers share one run of a blocking query, so a hanging disk holds only one worker thread."""
+
+    def __init__(self) -> None:
+        self._running: _Query[V] | None = None
+
+    async def run(self, executor: Executor, work: Callable[[], Sequence[V]]) -> Sequence[V]:
+        """The result of the run that is under way, or else of ``work()``."""
+        if (query := self._running) is None:
+            query = self._running = _Query[V]()
+            executor.submit(work, self._ended)
+        await query.ended.wait()
+        if query.error is not None:
+            raise query.error
+        return query.rows
+
+    def _ended(self, error: Exception | None, rows: Sequence[V] | None) -> None:
+        query, self._running = self._running, None
+        assert query is not None, "a query has ended that was not started"
+        query.error, query.rows = error, rows or ()
+        query.ended.set()
