@@ -321,6 +321,23 @@ def test_jobs_of_programs():
     run(scenario, setup="init")
 
 
+def test_the_programs_of_a_volume():
+    """The description decides only for a program that names no volumes."""
+
+    async def scenario(simulation):
+        one, site = await cluster(simulation), Site(simulation)
+        await one.create_volume("web", 1 << 20)
+        await site.ask("job", 1, id="a", what="backup of 3 volumes", volumes=["db", "web", "mail"])
+        await site.ask("job", 1, id="b", what="export of db to web", volumes=["db"])
+        await site.ask("job", 2, id="c", what="export of web to stdout")
+
+        assert [job.id for job in (await one.volume_details("web")).jobs] == ["a", "c"]
+        with pytest.raises(Refused, match="names of a job's volumes"):
+            await site.ask("job", 0, id="d", volumes=[""] * 10_000)
+
+    run(scenario, setup="init")
+
+
 def test_programs_cannot_fill_the_memory_or_forge_an_outcome(monkeypatch):
     """Their reports are limited, and cannot name a job of the cluster."""
     monkeypatch.setattr(records, "KEPT_MAX", 3)

@@ -8,12 +8,13 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Iterable
 
 from sheepdog.client.admin import Call
 from sheepdog.client.orders import send
 from sheepdog.errors import ProtocolError, RequestError, SheepdogError, TransportError
 from sheepdog.management.errors import JobFailed
-from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, reported_names
 from sheepdog.wire import commands
 
 REPORT_S = 3.0  # between two reports
@@ -25,13 +26,17 @@ class JobReporter:
     After an operator has cancelled the job, setting ``done`` raises ``JobFailed``.
     """
 
-    def __init__(self, call: Call, what: str, *, unit: str = "bytes", total: int = 0) -> None:
+    def __init__(
+        self, call: Call, what: str, *, unit: str = "bytes", total: int = 0, volumes: Iterable[str] | None = None
+    ) -> None:
         """Prepares the reports.
 
         :param call: a background thread may use it at any time.
         :param what: a description, such as ``backup of alice to s3://bucket``.
         :param total: 0 while it is unknown.
+        :param volumes: ``dog vdi info`` shows the job for these, as far as their names fit into 4 KiB.
         """
+        self._volumes = None if volumes is None else reported_names(volumes)
         self.total = total
         self._done = 0
         self._cancelled = False
@@ -71,13 +76,12 @@ class JobReporter:
         while True:
             ended = self._ended.is_set()
             seconds = time.monotonic() - self._began
+            report = commands.ReportJob(
+                **self._fields, **self._outcome, done=self.done, total=self.total, seconds=seconds, ended=ended,
+                volumes=self._volumes,
+            )  # fmt: skip
             try:
-                answer = send(
-                    self._call,
-                    commands.ReportJob(
-                        **self._fields, **self._outcome, done=self.done, total=self.total, seconds=seconds, ended=ended
-                    ),
-                )
+                answer = send(self._call, report)
                 self._cancelled = bool(answer and answer.get("cancelled"))
             except (RequestError, ProtocolError, TransportError):
                 pass  # the work will run into the same error itself

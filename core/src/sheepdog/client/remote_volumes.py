@@ -219,9 +219,11 @@ class ClusterVolumes:
                 size, free = size + space.size, free + space.free
         return size, free
 
-    def job(self, what: str, *, unit: str = "bytes", total: int = 0) -> JobReporter:
+    def job(
+        self, what: str, *, unit: str = "bytes", total: int = 0, volumes: Sequence[str] | None = None
+    ) -> JobReporter:
         """Returns a ``JobReporter``, which shows long work to operators."""
-        return JobReporter(self._gateways.call, what, unit=unit, total=total)
+        return JobReporter(self._gateways.call, what, unit=unit, total=total, volumes=volumes)
 
     def close(self) -> None:
         """Closes the idle connections. Open volumes stay open."""

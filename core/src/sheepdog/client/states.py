@@ -74,9 +74,11 @@ class VolumeStates:
         """Closes the idle connections."""
         self._gateways.close()
 
-    def job(self, what: str, *, unit: str = "bytes", total: int = 0) -> JobReporter:
+    def job(
+        self, what: str, *, unit: str = "bytes", total: int = 0, volumes: Sequence[str] | None = None
+    ) -> JobReporter:
         """Returns a ``JobReporter``, which shows long work to operators."""
-        return JobReporter(self.call, what, unit=unit, total=total)
+        return JobReporter(self.call, what, unit=unit, total=total, volumes=volumes)
 
     def identity(self) -> str:
         """The identity of the cluster, which changes only when it is formatted."""

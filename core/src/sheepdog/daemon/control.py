@@ -321,7 +321,7 @@ class Control:
             add(commands.Stage, data.staging.stage)
             add(commands.Staged, data.staging.lacking)
             add(commands.StageShard, data.staging.receive)
-        add(commands.Details, Details(self.vdis, self.censuses, self.space.figures, self.jobs).details)
+        add(commands.Details, Details(self.vdis, self.censuses, self.space.figures, self.jobs, self.health).details)
         self.channel = LocalChannel(self.commands, self._services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 from sheepdog.management.base import Target
 from sheepdog.management.jobs import JobOperations
 from sheepdog.management.records import ById, SavedState, VolumeDetails, VolumeRef
@@ -28,8 +26,6 @@ class DetailOperations(SnapshotOperations, JobOperations):
             found = await self.get_volume(ById(target.id))
             counted = next(iter(Census.unpack(answer["census"]).volumes), None)
             parent, number = answer["parent"] or (None, None)
-            # The jobs of programs are known only by their descriptions, such as "backup of web to ...".
-            named = re.compile(rf"\b(of|to) {re.escape(found.name)}( (to|from) |$)")
             return VolumeDetails(
                 volume=found,
                 real_bytes=answer["real"],
@@ -39,7 +35,7 @@ class DetailOperations(SnapshotOperations, JobOperations):
                 parent=None if parent is None else decode_name(parent),
                 parent_snapshot=number,
                 snapshots=await self.list_snapshots(found),
-                jobs=[job for job in await self.list_jobs() if job.id in answer["jobs"] or named.search(job.what)],
+                jobs=[job for job in await self.list_jobs() if job.id in answer["jobs"]],
                 backup=_saved(answer["backup"]),
                 mirror=_saved(answer["mirror"]),
             )

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 WAITING, RUNNING, DONE, FAILED, CANCELLED = "waiting", "running", "done", "failed", "cancelled"
 STUCK = "stuck"  # only in health reports: it has been waiting for ``STUCK_S``
 STUCK_S = 600.0
+NAMES_BYTES_MAX = 4096  # of the volumes of a program's job, which are a part of each health report
 PROGRAM = "program"  # the kind of the jobs that external programs report
 OF_A_NODE = ("recovery-", "freeing-")  # the id prefixes of work that a node only reports
 BY_OPERATOR = "an operator has cancelled it"
@@ -61,3 +62,14 @@ def job_findings(answers: Iterable[Mapping[str, Any]]) -> Iterator[tuple[bool, s
             yield True, finding, "the cluster retries it; the log of its node has details"
         else:
             yield False, finding, f"'dog cluster jobs --cancel {number}' dismisses this"
+
+
+def reported_names(volumes: Iterable[str]) -> list[str]:
+    """As many of the names as fit into a program's report, in a form that CBOR can carry."""
+    names, room = [], NAMES_BYTES_MAX
+    for volume in volumes:
+        name = volume.encode(errors="backslashreplace")
+        if (room := room - len(name) - 1) < 0:
+            break
+        names.append(name.decode())
+    return names

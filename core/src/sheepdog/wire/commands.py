@@ -363,6 +363,7 @@ class ReportJob(Command):
     ended: bool = False
     outcome: str = ""
     reason: str = ""
+    volumes: Sequence[str] | None = None
 
 
 class CancelJob(Command):

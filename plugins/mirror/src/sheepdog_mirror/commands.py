@@ -106,7 +106,12 @@ def run(
     redundancy = None if wanted is None else format_redundancy(wanted.copies, wanted.policy)
     here, there = _here(session), _there(to, to_certificate)
     what = names[0] if len(names) == 1 else f"{len(names)} volumes"
-    with here.job(f"copy of {what} to {to}") as job, closing(there), closing(here), Progress(0) as progress:
+    with (
+        here.job(f"copy of {what} to {to}", volumes=names) as job,
+        closing(there),
+        closing(here),
+        Progress(0) as progress,
+    ):
         mirror = Mirror(here, there, progress=progress.shared_with(job))
         try:
             sent = mirror.run(names, redundancy=redundancy, replace=replace)

@@ -72,7 +72,11 @@ def export(
     try:
         place = place_of(word, kind, force=force)
         volumes = volumes_of(session, "dog vdi export")
-        with cleaning_up_on_signals(), closing(volumes), volumes.job(f"export of {shown} to {where}") as job:
+        with (
+            cleaning_up_on_signals(),
+            closing(volumes),
+            volumes.job(f"export of {shown} to {where}", volumes=[shown]) as job,
+        ):
             meter = Meter(job, data_on_stdout=word == STDOUT)
             with _frozen(session, volumes, shown, selector, passphrase_file) as opened:
                 _copy(opened, place, meter, force=force)

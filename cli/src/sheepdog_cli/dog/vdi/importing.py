@@ -84,7 +84,11 @@ def import_image(
     new = NewVolume(name, copies, shift, plugin, encrypted, passphrase_file, label, disk_class=disk_class or "")
     try:
         volumes = volumes_of(session, "dog vdi import")
-        with cleaning_up_on_signals(), closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:
+        with (
+            cleaning_up_on_signals(),
+            closing(volumes),
+            volumes.job(f"import of {shown(word)} to {name}", volumes=[name]) as job,
+        ):
             _Import(session, volumes, word, new, Meter(job), kind=kind, force=force).run(linked=linked)
     except (CannotRead, QemuFailed) as error:
         complain(f"Failed to import {shown(word)}: {error}")

@@ -6,6 +6,8 @@ failed, unless it reports to another sheep afterwards. The answer to a report sa
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,7 +16,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.errors import InvalidParameters
-from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, PROGRAM, Outcome
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, NAMES_BYTES_MAX, PROGRAM, Outcome, reported_names
 from sheepdog.wire import commands
 
 SILENT_S = 20.0
@@ -35,6 +37,17 @@ class _Report:
     done: int
     total: int
     heard: float
+    volumes: Sequence[str] | None = None
+
+
+def is_program_of(job: Mapping[str, Any], volume: str) -> bool:  # Any: what CBOR carries
+    """Whether a job of a health report is that of a program which works on the volume."""
+    if job.get("kind", PROGRAM) != PROGRAM:
+        return False
+    if (volumes := job.get("volumes")) is not None:
+        return reported_names([volume])[0] in volumes
+    # Programs that were written for release 1.3 give only a description, such as "backup of web to ...".
+    return bool(re.search(rf"\b(of|to) {re.escape(volume)}( (to|from) |$)", job["what"]))
 
 
 class ProgramJobs(Kind):
@@ -56,7 +69,7 @@ class ProgramJobs(Kind):
         return [
             {
                 "id": number, "what": job.what, "who": job.who, "began": job.began, "unit": job.unit,
-                "done": job.done, "total": job.total, "kind": self.name,
+                "done": job.done, "total": job.total, "kind": self.name, "volumes": job.volumes,
             }
             for number, job in sorted(self._jobs.items(), key=lambda item: item[1].began)
         ]  # fmt: skip
@@ -67,9 +80,11 @@ class ProgramJobs(Kind):
             raise InvalidParameters(f"the texts of a job have at most {TEXT_MAX} characters")
         if abs(command.seconds) >= 1 << 32:
             raise InvalidParameters("the field seconds of a job is not a duration")
-        began = self._clock.time() - command.seconds
+        if command.volumes and reported_names(command.volumes) != command.volumes:
+            raise InvalidParameters(f"the names of a job's volumes have at most {NAMES_BYTES_MAX} bytes together")
+        began, heard = self._clock.time() - command.seconds, self._clock.monotonic()
         job = _Report(
-            command.what, command.who, began, command.unit, command.done, command.total, self._clock.monotonic()
+            command.what, command.who, began, command.unit, command.done, command.total, heard, command.volumes
         )
         if command.ended:
             if outcome in (DONE, FAILED, CANCELLED):  # a program of release 1.2 does not say

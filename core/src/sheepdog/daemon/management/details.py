@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from sheepdog.daemon.admin.health import Health
 from sheepdog.daemon.admin.room import Measure
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.jobs.programs import is_program_of
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.errors import VdiNotFound
 from sheepdog.model.class_health import move_id
 from sheepdog.model.protection import KINDS
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 
 MEASURE_S = 5.0
@@ -19,17 +22,19 @@ MEASURE_S = 5.0
 class Details:
     """Serves ``details``."""
 
-    def __init__(self, vdis: Vdis, censuses: Censuses, measure: Measure, runner: Runner) -> None:
+    def __init__(self, vdis: Vdis, censuses: Censuses, measure: Measure, runner: Runner, health: Health) -> None:
         self._state = vdis.state
         self._settings = vdis.settings
         self._censuses = censuses
         self._measure = measure
         self._runner = runner
+        self._health = health
 
     async def details(self, command: commands.Details) -> Fields:
         name, vid, state = command.name, command.vid, self._state
         space = (await self._measure(MEASURE_S)).get(vid)
         census = await self._censuses.take(vids=[vid])
+        programs = await self._programs(decode_name(name))
         known = state.vdis.get(vid)
         if known is None or known.name != name or known.snapshot:
             raise VdiNotFound("another command has changed the volume meanwhile")
@@ -41,9 +46,14 @@ class Details:
             "exclusive": space and space.exclusive_bytes,
             "census": census.pack(),
             "parent": parent and [parent.name, parent.snap_id],
-            "jobs": jobs + ([move_id(move.epoch)] if move else []),
+            "jobs": jobs + programs + ([move_id(move.epoch)] if move else []),
             **{kind: self._settings.text(subject, name) for kind, subject in KINDS.items()},
         }
+
+    async def _programs(self, volume: str) -> list[str]:
+        members = await self._health.ask_all(self._state.ring.nodes)
+        jobs = (job for member in members for job in (member.health or {}).get("jobs", ()))
+        return [job["id"] for job in jobs if is_program_of(job, volume)]
 
     def _parent(self, volume: VdiState) -> VdiState | None:
         """The nearest snapshot of another volume that this one descends from, and that still exists."""

@@ -11,7 +11,7 @@ from sheepdog.errors import InvalidParameters, SheepdogError, VdiLocked
 from sheepdog.management.api import Management
 from sheepdog.management.errors import Changed
 from sheepdog.management.records import Snapshot, Volume
-from sheepdog.wire.results import describe, error_for
+from sheepdog.wire.results import error_for
 
 
 class ManagedOrders(Orders):
@@ -74,8 +74,6 @@ def _classic_words() -> Iterator[None]:
     except (InvalidParameters, VdiLocked, Changed):
         raise
     except SheepdogError as error:
-        if str(error) == describe(error.result):
-            raise
         raise error_for(error.result) from error
 
 

@@ -37,7 +37,8 @@ def against_cluster(session: Session, vault: Vault) -> Comparison:
         # The check reports damaged records.
         backups = [backup for backup, _ in newest(vault, [], cluster=states.identity())]
         progress = Progress(sum(backup.used_bytes for backup in backups))
-        with states.job(f"comparison with the backups in {vault.place.shown}", total=progress.total) as job:
+        what = f"comparison with the backups in {vault.place.shown}"
+        with states.job(what, total=progress.total, volumes=[backup.name for backup in backups]) as job:
 
             def advance(amount: int) -> None:
                 job.done = min(job.done + amount, job.total)

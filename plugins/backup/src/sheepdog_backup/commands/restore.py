@@ -96,7 +96,8 @@ def restore(
         what = found[0].name if len(found) == 1 else f"{len(found)} volumes"
         sizes = _sizes(states, found, target, snapshots=snapshots)
         check_room(session, f"restore {what}", sizes, dry_run=dry_run, skip=no_space_check, sparse=True)
-        with states.job(f"restoration of {what} from {vault.place.shown}", total=total) as job:
+        restored = [target or backup.name for backup in found]
+        with states.job(f"restoration of {what} from {vault.place.shown}", total=total, volumes=restored) as job:
             work = _Work(vault, states, job, zeros=damaged_as_zeros, snapshots=snapshots)
             with closing(states), work.progress, ThreadPoolExecutor(VOLUMES) as pool:
                 try:

@@ -136,7 +136,7 @@ def _save(
     read_all: bool,
     with_snapshots: bool,
 ) -> Saved:
-    with states.job(f"backup of {_some(names)} to {vault.place.shown}") as job, Progress(0) as progress:
+    with states.job(f"backup of {_some(names)} to {vault.place.shown}", volumes=names) as job, Progress(0) as progress:
         details, failed = _details(states, names, listed, with_snapshots=with_snapshots)
         saving = Saving(vault, states, read_all=read_all, progress=progress.shared_with(job))
         kept = {state.vid: state.tag for one in details.values() for state in one.snapshots}
