@@ -38,8 +38,13 @@ from .sites import parse_systems, remove_sites
 
 MAIN_DEFAULTS = {"systems": "disk,ceph", "wide_size": main_table.WIDE_MIB, "keep": None, "no_restart": False}
 CODED = ["-c", "2:1"]
-DISRUPTED = (("4 hosts", 4, 1, ()), ("3 hosts", 3, 0, ()), ("4 hosts, 2:2", 4, 0, ("-c", "2:2")))
-"""The name of each cluster, its members, its spare hosts and the options of its volume."""
+DISRUPTED = (
+    ("4 hosts", 4, 1, 1, ()),
+    ("4 hosts, 8 times the size", 4, 1, 8, ()),
+    ("3 hosts", 3, 0, 1, ()),
+    ("4 hosts, 2:2", 4, 0, 1, ("-c", "2:2")),
+)
+"""The name of each cluster, its members, its spare hosts, and the relative size and the options of its volume."""
 VOLUME_OPTIONS = {
     "encrypted volume": ["--encrypted"],
     "erasure code 2:1": CODED,
@@ -137,12 +142,12 @@ class Bench:
         return absence.measure_absence(self.sheepdog(Checkout(), host_count=absence.HOSTS), self.size_bytes)
 
     def disruptions(self) -> str:
-        """a guest's rate during a reboot, a rebuild, a join and packet loss, and during a reboot in Ceph"""
+        """a guest's rate during a reboot, a rebuild, a join, a slow disk and packet loss; the reboot also in Ceph"""
         ceph.check_installed()
         lines, size, seconds = [], self.size_bytes, self.plan.seconds
-        for name, count, spare, options in DISRUPTED:
+        for name, count, spare, scale, options in DISRUPTED:
             cluster = self.sheepdog(Checkout(), host_count=count + spare, spare=spare)
-            lines += disruptions.of_sheepdog(cluster, size, seconds, options).lines(name)
+            lines += disruptions.of_sheepdog(cluster, scale * size, seconds, options).lines(name)
             cluster.stop()
         directory = self.directory()
         theirs = ceph.Ceph(self.stack.enter_context(hosts(4)), directory, size)

@@ -1,4 +1,4 @@
-"""What a guest notices of a reboot, a rebuild, a join and a lossy link, and of a reboot in Ceph.
+"""What a guest notices of a reboot, a rebuild, a join, a slow disk and a lossy link, and of a reboot in Ceph.
 
 The guest runs on the first host, and writes 4 KiB at a time all over a full volume. The last host has the fault. Each
 rate is relative to the mean of those before and after all events.
@@ -10,9 +10,11 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
+
+from tests.integration.system_faults import ALWAYS, SLOW, SystemFaults
 
 from sheepdog.testing.processes.network import Packets
 
@@ -24,7 +26,7 @@ from .rows import FIO_ROWS, significant
 from .space import BLOCK_BYTES
 
 GUEST = FIO_ROWS[0]
-DETECTION_S = 30  # after which a lossy host should no longer slow the guest down
+DETECTION_S = 30  # after which a sick host should no longer slow the guest down
 LEFT, LAYOUT, CLEAN = "members=", "replicas stay on", "all nodes are recovered"
 
 Action = Callable[[], object]
@@ -52,6 +54,10 @@ class Run:
     def measure(self, event: str, until: str = "") -> None:
         """Measures until the log has that text, or else for the usual time."""
         self._windows[event] = self._window(until)
+
+    def measure_sickness(self, fault: str) -> None:
+        time.sleep(DETECTION_S)
+        self.measure(f"{DETECTION_S} s after {fault}")
 
     def _window(self, until: str = "") -> Window:
         begin = time.time()
@@ -109,24 +115,28 @@ class Run:
 
 
 def of_sheepdog(cluster: Sheepdog, size_bytes: int, seconds: float, options: Sequence[str] = ()) -> Run:
-    """A cluster with a spare host also gets the other events.
+    """A cluster with a spare host also gets a rebuild and a join.
 
     :param options: of the volume.
     """
     run, hosts = Run(cluster, cluster.data_directory(0) / "sheep.log", seconds), len(cluster.members)
     last = hosts - 1
-    with run.guest(Volume(cluster, "bench", size_bytes, options)):
-        run.reboot(last, partial(cluster.restart, last), LEFT, LAYOUT, CLEAN)
+    disk = SystemFaults(cluster.directory, cluster.disk(last))
+    with closing(disk), run.guest(Volume(cluster, "bench", size_bytes, options)):
+        run.reboot(last, partial(cluster.restart, last, disk.command), LEFT, LAYOUT, CLEAN)
+        with disk.during("flush", SLOW, times=ALWAYS):
+            run.measure_sickness("a disk began to need 2 s for a flush")
+        cluster.wait_healthy(pause_s=2)
         if hosts < cluster.network.count:
             run.take_down(last, LEFT)
             cluster.dog("node", "maintenance", cluster.network.host(last), "off")
             run.measure("a rebuild", CLEAN)
             run.until_logged(LAYOUT, partial(cluster.join, hosts))
             run.measure("a join", CLEAN)
-            cluster.network.drop(Packets(target=hosts, percent=20), Packets(source=hosts, percent=20))
-            time.sleep(DETECTION_S)
-            run.measure(f"{DETECTION_S} s after a host began to lose 20 % of its packets")
-            cluster.network.drop()
+            last = hosts
+        cluster.network.drop(Packets(target=last, percent=20), Packets(source=last, percent=20))
+        run.measure_sickness("a host began to lose 20 % of its packets")
+        cluster.network.drop()
         cluster.wait_healthy(pause_s=2)
     return run
 

@@ -65,9 +65,9 @@ class Sheepdog(Cluster):
     def join(self, index: int) -> None:
         self._set_up(index, "join", self._token)
 
-    def restart(self, index: int) -> None:
-        """Starts the sheep of a host again."""
-        command = self.network.command(index)
+    def restart(self, index: int, wrapper: Sequence[str] = ()) -> None:
+        """Starts the sheep of a host again, with ``wrapper`` in front of its command."""
+        command = [*self.network.command(index), *wrapper]
         run(*command, self.checkout.sheep, "--config", self._config(index), environment=self.checkout.environment)
 
     def stop(self) -> None:

@@ -20,8 +20,9 @@
 #include <unistd.h>
 
 enum { OPEN = 1, PWRITE = 2, FDATASYNC = 4, FSYNC = 8, RENAME = 16, MMAP = 32, FTRUNCATE = 64, FALLOCATE = 128,
-       SEND = 256, WRITE = 512, UNLINK = 1024, READ = 2048, MKDIR = 4096 };
-enum { SHORT = -1, HANG = -2 };
+       SEND = 256, WRITE = 512, UNLINK = 1024, READ = 2048, MKDIR = 4096, FLUSH = 8192 };
+enum { SHORT = -1, HANG = -2, SLOW = -3 };
+enum { SLOW_S = 2 };
 
 struct page { int64_t calls, after, times, error, seen, failed; };
 static volatile struct page *page;
@@ -72,9 +73,16 @@ static int is_socket(int fd)
     return fstat(fd, &status) == 0 && S_ISSOCK(status.st_mode);
 }
 
+static int is_flush(int call, int fd)
+{
+    return call & (FSYNC | FDATASYNC) || (call & (WRITE | PWRITE) && fcntl(fd, F_GETFL) & O_DSYNC);
+}
+
 /* What becomes of this call: 0, an error number, or SHORT. */
 static int fate(int call, int fd, const char *path)
 {
+    if (page && page->calls & FLUSH && is_flush(call, fd))
+        call = FLUSH;
     if (!page || !(page->calls & call))
         return 0;
     if (call == SEND ? !is_socket(fd) : !(path ? concerns_path(path) : concerns(fd)))
@@ -83,6 +91,10 @@ static int fate(int call, int fd, const char *path)
     if (number <= page->after || number > page->after + page->times)
         return 0;
     __sync_add_and_fetch(&page->failed, 1);
+    if (page->error == SLOW) {
+        sleep(SLOW_S);
+        return 0;
+    }
     if (page->error == HANG) {
         while (page->error == HANG && page->calls & call)
             usleep(10000);

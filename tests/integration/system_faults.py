@@ -36,11 +36,14 @@ CALLS: Final = {
             "unlink",
             "read",
             "mkdir",
+            "flush",  # fsync, fdatasync, and writes with O_DSYNC
         )  # as in system_faults.c
     )
 }
 SHORT: Final = -1  # instead of an error: half of the data
 HANG: Final = -2  # the call returns when the fault is over
+SLOW: Final = -3  # the call takes 2 s longer
+ALWAYS: Final = 1 << 60  # for ``times``
 ERRORS: Final = {"EIO": errno.EIO, "ENOSPC": errno.ENOSPC, "EINTR": errno.EINTR, "short": SHORT, "hang": HANG}
 _PAGE = struct.Struct("=6q")
 
@@ -110,4 +113,4 @@ def words_of(call: str, error: str, after: int) -> str:
     return f"{call}-{error}-{after + 1}"
 
 
-__all__ = ["CALLS", "ERRORS", "HANG", "SHORT", "SystemFaults", "os", "why_not", "words_of"]
+__all__ = ["ALWAYS", "CALLS", "ERRORS", "HANG", "SHORT", "SLOW", "SystemFaults", "os", "why_not", "words_of"]
