@@ -74,6 +74,15 @@ def test_another_workload(usual_s):
     assert 100 * MiB < sum(rates) / len(rates) < 400 * MiB
 
 
+def test_large_requests_are_soon_forgotten():
+    """Their latency is not taken for the usual one of the small requests that follow."""
+    host = Host()
+    host.run(10, disk(400 * MiB, 0.1), recovering=False)
+    host.run(5, disk(400 * MiB), recovering=False)
+
+    assert max(host.run(20, disk(400 * MiB))) < 400 * MiB
+
+
 def test_no_guest_no_limit():
     """A node has no opinion once its guests are idle."""
     host = Host()

@@ -33,7 +33,8 @@ UP, DOWN = 1.25, 0.6
 SLOWER_MAX = 1.5  # times the usual latency
 NOISE_S = 0.0002
 STABLE_S = 0.5  # after so long at the minimum, the recovering nodes have slowed down
-LEARN_S = 5.0  # the usual latency follows the measured one with about this delay
+LEARN_S = 5.0  # the usual latency rises to the measured one with about this delay
+FALL_S = 1.0  # and falls with this one, so that a burst of large requests does not excuse slow small ones afterwards
 RELEARN_S = 30.0
 IDLE_S = 1.0  # after this time without guest requests or polls, they count as stopped
 HEARD_S = 5.0  # how long an answer stays valid
@@ -82,7 +83,8 @@ class Allowance:
 
     def _learn(self, latency_s: float, now: float) -> None:
         """The mean is geometric, so that one stall changes it little."""
-        weight = min((now - self._learned_at) / LEARN_S, 0.5) if self._usual_s else 1.0
+        delay_s = LEARN_S if latency_s > self._usual_s else FALL_S
+        weight = min((now - self._learned_at) / delay_s, 0.5) if self._usual_s else 1.0
         self._usual_s, self._learned_at = self._usual_s ** (1 - weight) * latency_s**weight, now
 
     def _adjust(self, latency_s: float, now: float) -> None:
