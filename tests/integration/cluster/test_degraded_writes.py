@@ -5,6 +5,7 @@ import re
 
 import pytest
 from scenes import MiB, write
+from system_faults import ALWAYS, SLOW, SystemFaults
 
 from sheepdog.testing.processes.cluster import wait_until
 
@@ -98,3 +99,31 @@ def test_a_clean_stop_leaves_nothing_to_compare(fresh_cluster):
 
     counts = re.findall(rb"(\d+) objects? to recover", cluster.sheep[2].log_since(known))
     assert counts and sum(map(int, counts)) <= 4  # of 17
+
+
+def test_a_voter_with_a_slow_data_disk(fresh_cluster, tmp_path):
+    """It steps aside, and the command that health shows moves its vote to the host that has none."""
+    disks = []
+
+    def prepare(cluster):
+        voter = cluster.sheep[1]
+        disks.append(SystemFaults(tmp_path, voter.directory / "obj"))
+        voter.command = (*voter.command, *disks[0].command)
+
+    def advice():
+        write(cluster, "disk", 0, b"y" * 16 * MiB)
+        return re.search(r"on a sick host.*?dog cluster (replace-voter \S+ \S+)", say(cluster, "health"), re.DOTALL)
+
+    cluster = fresh_cluster(4, setup="init", thin=True, redundancy="3", disks=(), prepare=prepare)
+    cluster.format()
+    say(cluster, "degraded-writes", "on")
+    cluster.dog("vdi", "create", "disk", "16M")
+
+    with disks[0].during("flush", SLOW, times=ALWAYS):
+        wait_until(advice, "the advice", timeout_s=180)
+        cluster.dog("cluster", *advice()[1].split())
+
+        wait_until(lambda: not advice(), "the vote to move")
+        assert f"{cluster.address(1)} has stepped aside" in say(cluster, "health")
+    wait_until(lambda: cluster.dog("cluster", "health", check=False).returncode == 0, "its return", timeout_s=180)
+    assert cluster.dog("vdi", "read", "disk", node=1).stdout == b"y" * 16 * MiB
