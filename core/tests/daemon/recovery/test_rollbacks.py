@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
@@ -92,6 +92,26 @@ async def test_clock_went_back():
         await begin(made, oid, NEW)(0, 2)
 
         await made.change(1, 2)
+        await made.recovered()
+
+        assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD
+
+
+async def test_returning_node_repeats_a_rollback(monkeypatch):
+    """The object could not be resynced without it, and the primary has stopped waiting for the write meanwhile."""
+    async with two_one(3) as made:
+        oid, primary = made.object_on(0, 1, 2, copies=3), made.sheep[0]
+        await primary.objects.create(oid, 0, OLD)
+        await primary.objects.write(oid, 0, OLD)
+        await begin(made, oid, NEW)(0, 2)
+        with monkeypatch.context() as hanging:
+            hanging.setattr(primary.gateway.striped.undo, "resolved", AsyncMock(return_value=Result.NETWORK_ERROR))
+            primary.divergent.end(primary.divergent.low_water, complete=False)
+            await made.change(0, 2)
+            await made.change(0, 1)
+        await until(lambda: oid in primary.divergent.hopeless and not primary.divergent.in_flight, "the release")
+
+        await made.change(0, 1, 2)
         await made.recovered()
 
         assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD

@@ -80,7 +80,9 @@ class DataPath:
             state, placer, primary, striped, self.leases, self.fences, peers, shards, batcher, clock, make_changes
         )
         self.objects = ObjectAccess(self.gateway, batcher)
-        self.resync_scheduler = ResyncScheduler(state, divergent, primary, placer, peers, batcher, logs)
+        self.resync_scheduler = ResyncScheduler(
+            state, divergent, primary, placer, peers, batcher, logs, striped.undo.renumber
+        )
         replica = None if shards is None or cache is None else Replica(state, shards, cache, divergent, recovery)
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, batcher)
         self.changed_ranges = ChangedRanges(dispatcher, placer, primary, peers, shards)

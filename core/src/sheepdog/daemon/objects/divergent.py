@@ -48,8 +48,8 @@ class DivergentObjects:
     """The objects that this sheep has marked as possibly divergent, and its changes in flight."""
 
     __slots__ = (
-        "_incomplete", "_inflight", "_next", "_noted", "_notes", "failures", "hopeless", "low_water", "oids",
-        "refused", "remarked", "spread",
+        "_incomplete", "_inflight", "_next", "_noted", "_notes", "_outlasting", "failures", "hopeless", "low_water",
+        "oids", "refused", "remarked", "spread",
     )  # fmt: skip
 
     def __init__(
@@ -63,6 +63,7 @@ class DivergentObjects:
         self._next = 1
         self._inflight: dict[int, int] = {}  # in the order of their numbers; with those that ended incomplete
         self._incomplete: dict[int, list[int]] = {}  # oid -> numbers of its incomplete changes, until its resync
+        self._outlasting: set[int] = set()  # the numbers that were in flight when a member left
         self._notes = notes if notes is not None else Marks()
         self._noted: set[int] = set()  # in the present period
         self.low_water = 1
@@ -104,6 +105,21 @@ class DivergentObjects:
     def in_flight(self) -> int:
         """The number of changes that are in flight, or have ended incomplete and await a resync."""
         return len(self._inflight)
+
+    def member_left(self) -> None:
+        """That member misses the resync of the changes that are in flight now."""
+        self._outlasting = set(self._inflight)
+
+    def release_hopeless(self) -> bool:
+        """Lets the low-water mark pass the changes whose resync may take long. The local notes keep their objects.
+
+        Returns whether a member that has left may have one of them.
+        """
+        oids = [oid for oid in self._incomplete if oid in self.hopeless]
+        is_elsewhere = any(not self._outlasting.isdisjoint(self._incomplete[oid]) for oid in oids)
+        for oid in oids:
+            self._release(oid)
+        return is_elsewhere
 
     def _release(self, oid: int) -> None:
         """Lets the low-water mark pass the incomplete changes of ``oid``, so that the replica nodes forget them."""
@@ -184,8 +200,6 @@ class DivergentObjects:
 
         :param logs: of all connections.
         """
-        for oid in [oid for oid in self._incomplete if oid in self.hopeless]:
-            self._release(oid)  # its resync may take long, and the local notes keep it
         self._noted = self.unfinished(logs)
         self._notes.turn(sorted(self._noted))
 

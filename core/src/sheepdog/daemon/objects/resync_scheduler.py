@@ -39,8 +39,13 @@ class ResyncScheduler:
         peers: PeerPool,
         batcher: Batcher,
         logs: Callable[[], Iterable[AppliedLog]] = tuple,
+        renumber: Callable[[], None] = lambda: None,
     ) -> None:
-        """:param logs: returns each connection's log of changes that were applied and may not be complete."""
+        """
+        :param logs: returns each connection's log of changes that were applied and may not be complete.
+        :param renumber: is ``ShardUndo.renumber``.
+        """
+        self._renumber = renumber
         self._state = state
         self._divergent = divergent
         self._primary = primary
@@ -80,6 +85,7 @@ class ResyncScheduler:
         present = {node.id for node in self._ring.nodes}
         if self._was_away or any(node.id not in present for node in ring.nodes):
             self._was_away = self._state.status is not ClusterStatus.OK
+            self._divergent.member_left()
             # The logs do not say which node they belong to. The remaining members have few changes in flight.
             for log in self._logs():
                 self._divergent.abandon(log)
@@ -100,6 +106,8 @@ class ResyncScheduler:
         short = self._divergent.noted > FEW_NOTES or self._divergent.hopeless  # a turn releases the hopeless ones
         if now - self._turned >= (PERIOD_S if short else LONG_PERIOD_S):
             self._turned = now
+            if self._divergent.release_hopeless():
+                self._renumber()
             self._divergent.turn(self._logs())
         if self._divergent.oids:
             with self._batcher:

@@ -128,8 +128,17 @@ class ShardUndo:
         self._corrupt: set[int] = set()  # objects whose last change was refused for a corrupt block
         self._epoch = 0
         state.observe(self._state_changed)
+        self.renumber()
+
+    def renumber(self) -> None:
+        """Begins a new series of numbers, so that the low-water mark of the former one stays where it is.
+
+        The mark must not pass a change that was rolled back here while a node that has it was absent, as long as the
+        object needs that node's shard. The change would count as complete, and stay in that shard alone.
+        """
         # Not from Services: it only has to differ from that of any other start of any sheep.
         self._base = random.SystemRandom().getrandbits(31) << 32 | 1 << 63
+        self._introduced.clear()
 
     def _state_changed(self) -> None:
         """Repeats the introductions in each epoch, because a node may have restarted and forgotten this primary."""
@@ -150,11 +159,11 @@ class ShardUndo:
     def introduce(self, nodes: list[NodeId], done: Callable[[int], None]) -> None:
         """Introduces this primary to the nodes, which record that durably."""
         state = self._state
-        epoch = state.epoch
+        epoch, base = state.epoch, self._base
         collected = collect(len(nodes), done)
 
         def one(node: NodeId, result: int, _: object = None) -> None:
-            if not result and state.epoch == epoch:
+            if not result and (state.epoch, self._base) == (epoch, base):
                 self._introduced.add(node)
             collected(result)
 
