@@ -17,7 +17,7 @@ from .cases import seeds, slow_except
 from .guests import Guest
 from .managing import api
 from .operations import KINDS, OBJECTS, Refused, Site, run, vote
-from .outages import Scene, survive_ends
+from .outages import POLICY_2_1, Scene, survive_ends
 from .test_faults import judge
 
 ALL = 3 * OBJECTS
@@ -323,6 +323,26 @@ def test_drain_a_disk(copies, seed):
             await site.command("drain", 1, disk="/a")
 
     run(scenario, seed, disks=("/a", "/b"))
+
+
+def test_a_drained_disk_is_no_loss():
+    """A host is away when the drain ends. The node's lack of a shard still proves that the object has not changed."""
+
+    async def scenario(simulation):
+        site = await Site(simulation).build(3, policy=POLICY_2_1)
+        backend = site.nodes[1].sheep.backend
+        await backend.drain_disk("/a")
+        await simulation.until(lambda: not backend.store.uses_disk("/a"), "an empty disk")
+        await simulation.settled()
+        await simulation.kill(2)
+        await simulation.until(lambda: len(site.nodes[1].sheep.state.members) == 2, "the next epoch")
+
+        await backend.unplug("/a")
+
+        await trio.sleep(5)
+        await site.check()
+
+    run(scenario, disks=("/a", "/b"), recovery_delay_s=600)
 
 
 def test_a_disk_that_fails_is_not_drained():

@@ -164,6 +164,9 @@ class Recovery(Protocol):
     def disks_changed(self) -> None:
         """Checks all objects again, because a disk was added or removed."""
 
+    def drained_disk(self, path: str) -> None:
+        """As ``disks_changed``, when a disk without any shard was removed. That is no loss."""
+
     def lost_disk(self) -> None:
         """As ``disks_changed``, when the disk's data is lost. A missing shard then proves nothing any more."""
 

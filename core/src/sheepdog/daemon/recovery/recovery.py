@@ -378,6 +378,11 @@ class Recovery:
 
     # ---- disks
 
+    def drained_disk(self, path: str) -> None:
+        """See ``interfaces.Recovery``."""
+        self._saved.record_disks(drained=path)
+        self.disks_changed()
+
     def lost_disk(self) -> None:
         """Records the loss of a disk, after which the lack of a shard here proves nothing up to this epoch."""
         self.shared.progress.lossy = self._state.epoch

@@ -72,10 +72,13 @@ class SavedProgress:
         """Saves the progress in the background."""
         self._spawn(self._shared.save, self._executor)
 
-    def record_disks(self) -> None:
-        """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch."""
+    def record_disks(self, drained: str = "") -> None:
+        """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch.
+
+        :param drained: a disk that had no shard when it was removed.
+        """
         progress, disks = self._shared.progress, self._disks()
-        gone = sorted(set(progress.disks).difference(disks))
+        gone = sorted(set(progress.disks).difference(disks, [drained]))
         if gone:
             logger.warning("disks that were in use are missing: %s", ", ".join(gone))
             progress.lossy = self._state.epoch

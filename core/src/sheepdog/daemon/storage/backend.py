@@ -85,6 +85,7 @@ class LocalBackend:
         self._paths: list[str] = [] if store is None else list(store.weights())
         self.failed: dict[str, str] = {}  # disks that were taken out since the start, and why
         self.has_lost_all_disks = False
+        self._draining: str | None = None  # the disk that gets no new shard
         self.shards = shards
         self.recovery = recovery
         self.identity = identity
@@ -277,10 +278,14 @@ class LocalBackend:
             self._lifecycle.stop(0, "no disks available, going down")
             return
         if self.failed.pop(path, None) is None:
+            is_drained = path == self._draining and not await self.executor.run(partial(store.uses_disk, path))
             await self.executor.run(lambda: store.remove_disk(path))
             if path in self._paths:
                 self._paths.remove(path)
-            self.recovery.lost_disk()
+            if is_drained:
+                self.recovery.drained_disk(path)
+            else:
+                self.recovery.lost_disk()
             self.disks_changed()
         await self.executor.run(partial(self.identity.disk_removed, path, None))
 
@@ -288,11 +293,13 @@ class LocalBackend:
         """See ``interfaces.Backend``."""
         store, shards = self._own_store(), self.shards
         assert shards is not None, "whoever has a store has shards"
+        self._draining = None
         await self.executor.run(partial(store.drain_disk, path))
         # A change in flight may still put a shard on that disk, and has to end before recovery lists the shards.
         ended = anyio.Event()
         shards.run_each(shards.changing(), _nothing, lambda *_: ended.set())
         await ended.wait()
+        self._draining = path
         self.recovery.disks_changed()
 
     def _own_store(self) -> LocalStore:
