@@ -7,10 +7,10 @@ Everything here is the same on every member once the same events were processed,
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Final
 
-from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model import anchors
@@ -39,12 +39,14 @@ def always() -> bool:
 class SheepState:
     """The shared state of one daemon. Observers are called, on the loop, right after ``install`` swapped the view."""
 
-    def __init__(self, me: Node, mode: VnodeMode = VnodeMode.NODE, batcher: Batcher | None = None) -> None:
+    def __init__(
+        self, me: Node, mode: VnodeMode = VnodeMode.NODE, batcher: AbstractContextManager[None] | None = None
+    ) -> None:
         """
         :param mode: what vnodes belong to, and so how long node records are; never changes.
-        :param batcher: that of the observers.
+        :param batcher: the ``Batcher`` of the observers.
         """
-        self._batcher = batcher or Batcher()
+        self._batcher = batcher or nullcontext()
         self.me = me
         self._host = me.id.host
         self.mode = mode

@@ -405,6 +405,7 @@ async def test_silent_primary_leaves(make_store):
         class Spy:
             hopeless = holder.divergent.hopeless
             failures = holder.divergent.failures
+            member_left = holder.divergent.member_left
             abandon = staticmethod(spy)
 
         holder.resync_scheduler._divergent = Spy()
