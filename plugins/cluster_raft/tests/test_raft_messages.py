@@ -196,3 +196,20 @@ def test_a_snapshot_replaces_other_entries_at_its_place(log):
     hear_snapshot(log, 2, (4, 2), commit=4)
 
     assert holds(log) == [(4, 2)] and log.sent[-1]["next_node_idx"] == 5
+
+
+def test_a_leader_sends_its_entries_before_it_drops_them(filled):
+    """A follower without a vote may not have been sent the committed ones. A snapshot would end its session."""
+    filled._SyncObj__onBecomeLeader()
+    filled._SyncObj__onReadonlyNodeConnected("follower")
+    filled._SyncObj__raftNextIndex["follower"] = 3
+    filled.sent.clear()
+
+    filled.forceLogCompaction()
+    for _ in range(2):
+        filled._SyncObj__tryLogCompaction()
+    filled.send_entries()
+
+    assert filled.entries[0][1] == 4
+    assert [index for message in filled.sent for _, index, _ in message.get("entries", ())] == [3, 4, 5, 6]
+    assert not any("serialized" in message for message in filled.sent)

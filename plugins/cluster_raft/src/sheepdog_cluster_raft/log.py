@@ -227,6 +227,7 @@ class ReplicatedLog(VotingLog):
     def make_snapshot(self, before: Entry, last: Entry) -> bool:
         if self._snapshot_failed_s is not None and time.monotonic() - self._snapshot_failed_s < RETRY_S:
             return False  # the library asks on every tick
+        self.tell_followers()  # one that gets the snapshot in place of an entry loses its session
         return self._store_snapshot(self._snapshot_at(before, last))
 
     def accept_snapshot(self, snapshot: bytes) -> bool:

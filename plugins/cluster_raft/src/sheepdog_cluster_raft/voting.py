@@ -141,7 +141,10 @@ class VotingLog(LibraryServer):
             super().send_entries()
 
     def tell_followers(self) -> None:
-        """A stopping leader sends its commit index. Otherwise the others would see it leave only after an election."""
+        """A leader sends its new entries and its commit index now.
+
+        If it stopped without that, the others would see it leave only after an election.
+        """
         if self.is_leader:
             self.send_entries()
 
