@@ -8,6 +8,7 @@ Otherwise the sheep runs as usual until the test sends ``hold``. From then on un
 * The event loop runs only during a ``step``, which ends when the node has nothing left to do.
 * Work for worker threads starts when the loop is idle, one piece at a time.
 * Timers of ``BACKGROUND_S`` or more wait for ``fire_timers``. That stops all periodic work.
+* Raft heartbeats that were still under way wait too, until another entry follows them.
 * The node's clock advances only by the delays of the timers that fire. So no request is late, and no peer is silent.
 
 So the order of events does not depend on the machine's speed. Only the threads in ``BACKGROUND_THREADS`` run freely,
@@ -35,6 +36,8 @@ from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog_cli.sheep import main
+from sheepdog_cluster_raft.driver import RaftSession
+from sheepdog_cluster_raft.log import Kind
 
 real_time = time.monotonic
 
@@ -78,6 +81,7 @@ class Probe:
         self._held_at_s = self._lag_s = 0.0  # the clock while it stands, and how far it is behind otherwise
         self._work = deque()
         self._due_timers = []
+        self._entries, self._delivering, self._applied = deque(), threading.Lock(), RaftSession._applied
         self._short_timers = set()
         self._submit, self._call_later, self._write = ThreadExecutor.submit, uvloop.Loop.call_later, TlsChannel.write
         enter = ThreadExecutor.__aenter__
@@ -93,6 +97,7 @@ class Probe:
         ThreadExecutor.__aenter__ = entered
         ThreadExecutor.submit = lambda _, work, done: self._submit_later(work, done)
         uvloop.Loop.call_later = lambda *arguments, context=None: self._start_timer(*arguments, context=context)
+        RaftSession._applied = lambda session, entry: self._deliver_later(session, entry)
         LoopWatch.__enter__ = LoopWatch.__exit__ = lambda *_: None  # it would report the loop that waits for a step
         threading.setprofile(self._profile_thread)
         ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(os.getppid()), 0, 0, 0)  # the test starts strace
@@ -124,6 +129,7 @@ class Probe:
         for run, context in self._due_timers:
             self._loop.call_soon(run, context=context)
         self._due_timers = []
+        self._deliver()
 
     def collect(self):
         """Returns the counts since the last call, the ids of the counted threads, and the probe's descriptor."""
@@ -207,6 +213,16 @@ class Probe:
             return
         self._events.append(("switches", name_of(sys._getframe(2))))
         self._work.append((work, done))
+
+    def _deliver_later(self, session, entry):
+        self._entries.append((session, entry))
+        if not self._holding or entry.kind is not Kind.BEAT:
+            self._deliver()
+
+    def _deliver(self):
+        with self._delivering:
+            while self._entries:
+                self._applied(*self._entries.popleft())
 
     def _start_timer(self, loop, delay_s, callback, *arguments, context):
         context = contextvars.copy_context() if context is None else context
