@@ -387,7 +387,6 @@ class Journal:
                     with self._lock:
                         self._pending[:0] = batch[done:]
                     return False
-                self._carry(self._files[self._active])
         return True
 
     def _carry(self, file: JournalFile) -> None:
@@ -396,7 +395,10 @@ class Journal:
         length = 0
         left_out = 0
         with self._lock:
-            known = list(self._undo.snapshot())
+            # The record of a pending change says that the shard has it, which only the change's own entry makes true.
+            unwritten = (entry for entry in chain(self._writing, self._pending) if entry.number > self._durable)
+            pending = {entry.oid for entry in unwritten if entry.kind is JournalKind.UNDO}
+            known = list(self._undo.snapshot(without=pending))
             needed = sum(entry_bytes(len(data)) for _, _, data in known)
             # At least half of the file stays free for new entries.
             room = needed if file.grow(max(file.size_bytes, 2 * needed)) else file.size_bytes // 2
@@ -417,10 +419,15 @@ class Journal:
             file.append(buffers, length)
 
     def _switch(self) -> bool:
-        """Switches to the other file, and starts to empty this one. Returns False if the other is not empty yet."""
+        """Switches to the other file, and starts to empty this one. Returns False if the other is not empty yet.
+
+        The caller holds ``_io``.
+        """
         with self._lock:
             if self._full is not None:
                 return False
+        self._carry(self._files[1 - self._active])  # before the cleaner can erase the only copy of that state
+        with self._lock:
             self._full = self._files[self._active]
             self._active = 1 - self._active
             if self._cleaner is None or not self._cleaner.is_alive():
@@ -585,8 +592,7 @@ class Journal:
         with self._lock:
             self._wait_clean()
         with self._io:
-            if self._switch():
-                self._carry(self._files[self._active])
+            self._switch()
         with self._lock:
             self._wait_clean()
 

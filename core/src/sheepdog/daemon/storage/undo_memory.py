@@ -8,7 +8,7 @@ a ``snapshot`` of it at the start of each file, so that it can empty the previou
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from struct import Struct
 from typing import NamedTuple
 
@@ -147,7 +147,7 @@ class UndoMemory:
         self.mark(record.number >> 32, low_water)
         before = self.records.get(record.key.oid)
         if before is not None and before.number == record.number:
-            # A journal file that began while the entry was pending has it twice.
+            # A replay finds it in the older file, and in the snapshot of the newer one.
             self._bytes -= before.size_bytes
         elif before is not None:
             # A node that has only the previous change may ask about it after this one is rolled back.
@@ -248,15 +248,19 @@ class UndoMemory:
             for oid, number in pairs[marks:]:
                 (self._remember if marks else self.keep)(oid, number)
 
-    def snapshot(self) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
-        """Yields entries that restore this state. Drops the records of complete changes first."""
+    def snapshot(self, without: Container[int] = ()) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
+        """Yields entries that restore this state. Drops the records of complete changes first.
+
+        :param without: the objects whose records are left out.
+        """
         for record in list(self.records.values()):
             if self.is_obsolete(record):
                 self.drop(record.key.oid)
         if self.marks or self.kept:
             yield JournalKind.COMPLETE, ShardKey(0), pack_known(self.marks, self.kept)
         for record in self.records.values():
-            yield JournalKind.UNDO, record.key, record.pack(self.marks.get(record.number >> 32, 0))
+            if record.key.oid not in without:
+                yield JournalKind.UNDO, record.key, record.pack(self.marks.get(record.number >> 32, 0))
 
     def copy(self) -> UndoMemory:
         """An independent copy of this state."""
