@@ -90,6 +90,7 @@ class Run:
                 time.sleep(self._seconds / 2)
                 self._usual.append(self._window())
                 yield
+                time.sleep(self._seconds)  # for the removal of stale replicas, which would lower the usual rate
                 self._usual.append(self._window())
             finally:
                 guest.send_signal(signal.SIGINT)
