@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from sheepdog.daemon.cluster.sick_nodes import FLAPS, HOLD_S_FIRST
-from sheepdog.model.settings import DEGRADED_WRITES, OFF, SERVE, SICK_HOSTS
+from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, OFF, SERVE, SICK_HOSTS
 
 from .managing import api
 from .test_local_store import machines  # noqa: F401  a fixture
@@ -57,6 +57,29 @@ def test_a_slow_disk(on_disk):
         await disk.check()
 
     on_disk(scenario, hosts=3)
+
+
+@pytest.mark.parametrize("copies", [3, "2:2"])
+def test_no_write_waits_for_a_host_that_has_stepped_aside(on_disk, copies):
+    """On a lossy link, TCP backs off, and a request that is already under way can take half a minute."""
+
+    async def scenario(simulation, disk):
+        node = simulation.nodes[2]
+        for channel in simulation.network.channels:
+            if channel.host == node.host:
+                channel.pause_reading()
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(disk.write_all)
+                await trio.sleep(1)
+                assert nursery.child_tasks
+                await disk.set(SICK_HOSTS, node.node.id.text.encode(), ASIDE)
+
+        simulation.network.break_connections(node.host)
+        await disk.set(SICK_HOSTS, node.node.id.text.encode(), None)
+        await disk.check()
+
+    on_disk(scenario, 4, copies)
 
 
 @pytest.mark.slow

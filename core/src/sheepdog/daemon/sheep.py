@@ -268,7 +268,7 @@ class Sheep:
             self.state, self.peers, self.dispatcher, watch.flush_all if watch else None, self.stats.requests
         )
         self.sick_nodes = SickNodes(
-            self.state, membership, self.backend, Trials(self.state, self.peers, probes),
+            self.state, membership, self.backend, self.peers, Trials(self.state, self.peers, probes),
             lambda: max(self.peers.longest_wait_s(), watch.working_s() if watch else 0.0),
             self.recovery.is_in_maintenance, clock, self.spawn,
         )  # fmt: skip

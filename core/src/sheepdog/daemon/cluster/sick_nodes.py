@@ -19,6 +19,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.trials import Trials
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import SheepdogError
@@ -61,6 +62,7 @@ class SickNodes:
     _state: SheepState
     _membership: Membership
     _backend: Backend
+    _peers: PeerPool
     _trials: Trials
     _waiting_s: Callable[[], float]
     _is_in_maintenance: Callable[[NodeId], bool]
@@ -228,3 +230,6 @@ class SickNodes:
         self._departures.pop(node, None)
         self._samples.clear()
         await self._membership.begin_epoch(vacancies=self._membership.next_vacancies(sick ^ {node}))
+        for link in self._peers.links() if why else ():
+            if link.node == node:
+                link.abort()  # its requests are repeated without the node, instead of waiting for it
