@@ -14,7 +14,6 @@ from sheepdog.model.ids import INDEX_MASK, VID_SHIFT, is_data, vid_of
 from sheepdog.model.node import Node
 from sheepdog.model.overlays import LEVEL_BITS, LEVEL_SHIFT, volume_of
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import follows_layout
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +70,7 @@ class Placing:
         :param policy: of an erasure-coded object. Its shard indexes may have a gap (``positions_of``).
         """
         placed_as = self.placement_oid(oid)
-        if ring.layout_zones and is_data(oid) and follows_layout(policy, ring.layout_zones):
+        if ring.layout_zones and ring.is_on_layout(oid, policy):
             return ring.serving(placed_as, copies)
         name = self.class_of_object(ring, oid)
         if not name:
@@ -84,6 +83,6 @@ class Placing:
 
     def positions_of(self, ring: Ring, oid: int, copies: int, policy: int) -> Iterable[tuple[int, Node]]:
         """As ``nodes_of``, with the position of each node. It is the index of an erasure-coded shard."""
-        if policy and ring.vacancies.vacant and is_data(oid) and follows_layout(policy, ring.layout_zones):
+        if policy and ring.vacancies.vacant and ring.is_on_layout(oid, policy):
             return ring.serving_shards(self.placement_oid(oid), copies)
         return enumerate(self.nodes_of(ring, oid, copies, policy))

@@ -30,9 +30,10 @@ from weakref import WeakValueDictionary
 
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
+from sheepdog.model.ids import is_data
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 from sheepdog.model.ordering import in_order
-from sheepdog.model.vacancies import NO_VACANCIES, REPLICAS_MIN, Vacancies
+from sheepdog.model.vacancies import NO_VACANCIES, REPLICAS_MIN, Vacancies, follows_layout
 
 ZONES_MAX = 31  # further zones are not counted, because no object has more replicas or shards
 CACHE_OIDS_MAX = 1 << 17  # cached placements for each ring and number of copies; about 20 MiB when full
@@ -187,6 +188,10 @@ class Ring:
         if self._plain is None and self.vacancies:
             self._plain = Ring(self.nodes, replace(self.classes, vacancies=NO_VACANCIES))
         return self._plain or self
+
+    def is_on_layout(self, oid: int, policy: int) -> bool:
+        """Whether the layout of this epoch places an object that has this policy (``model.vacancies``)."""
+        return self.layout_zones > 0 and is_data(oid) and follows_layout(policy, self.layout_zones)
 
     def serving(self, oid: int, copies: int) -> tuple[Node, ...]:
         """As ``holders``, for a data object that the layout of this epoch places.

@@ -14,11 +14,10 @@ from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.schemes import scheme_for, unit_of
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, is_data, object_bytes, vid_of
+from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes, vid_of
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import follows_layout
 
 CACHE_MAX = 1 << 16
 
@@ -116,8 +115,7 @@ class Placement:
     @property
     def is_on_layout(self) -> bool:
         """Whether the layout of the epoch places the object (``model.vacancies``)."""
-        zones = self.ring.layout_zones
-        return bool(zones) and is_data(self.replica.oid) and follows_layout(self.policy, zones)
+        return self.ring.is_on_layout(self.replica.oid, self.policy)
 
 
 class PlainObjects(dict[int, Placement | None]):

@@ -57,9 +57,8 @@ from sheepdog.daemon.storage.undo_memory import (
     unpack_nodes,
 )
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
-from sheepdog.model.ids import is_data, vid_of
+from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
-from sheepdog.model.vacancies import follows_layout
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import UndoDecision, UndoHello, UndoQuery
 from sheepdog.wire.results import Result
@@ -399,7 +398,7 @@ class ShardUndo:
         A node whose position is vacant counts as absent, because it may be sick, and serves no shard of the object.
         """
         ring, (_, policy, *_) = self._state.ring, self._state.vdis.schemes.get(vid_of(oid)) or (0, 0)
-        is_on_layout = policy and is_data(oid) and follows_layout(policy, ring.layout_zones)
+        is_on_layout = policy and ring.is_on_layout(oid, policy)
         return [node.id for node in ring.with_disks if not (is_on_layout and node.id in ring.vacancies.vacant)]
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
