@@ -92,6 +92,47 @@ async def test_closed_while_an_object_is_made(make_gateways, monkeypatch):
     assert await read(again, 8 * MiB, 1) == b"b"
 
 
+async def test_a_write_to_an_object_that_is_created_again(make_gateways, monkeypatch):
+    """A gateway whose map is outdated must not write to an object that the inode does not name yet.
+
+    The other gateway repeats its creation, and has stored the entry when the first one reads it after its write.
+    """
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    creator = await here.open("vm")
+    await write(creator, 0, b"old")
+    other = await there.open("vm")
+    await completed(lambda done: creator.discard(0, 4 * MiB, done))
+    repeats, create, plain_write = [], cluster.submit_create, cluster.submit_write
+
+    def submit_create(oid, offset, data, done, **options):
+        create(oid, offset, data, lambda *_: repeats.append(partial(create, oid, offset, data, done)), **options)
+
+    def repeat():
+        while repeats:
+            repeats.pop()()
+
+    def submit_write(oid, offset, data, done, **options):
+        async def answer_late(*answer):
+            repeat()
+            await anyio.sleep(0.05)
+            done(*answer)
+
+        plain_write(oid, offset, data, done if is_inode(oid) else partial(tasks.start_soon, answer_late), **options)
+
+    monkeypatch.setattr(cluster, "submit_create", submit_create)
+    monkeypatch.setattr(cluster, "submit_write", submit_write)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(write, creator, 0, b"a")
+        while not repeats:
+            await anyio.lowlevel.checkpoint()
+        tasks.start_soon(write, other, 1, b"b")
+        await anyio.sleep(0.1)
+        repeat()
+
+    assert await read(creator, 0, 2) == b"ab"
+
+
 async def test_alone_nothing_is_asked(make_gateways):
     """Where one gateway has the volume open, holes cost no request and the map is not read again."""
     cluster, (here, _) = make_gateways(2)
