@@ -67,10 +67,13 @@ def test_clients_cannot_take_the_last_descriptors(fresh_cluster):
 def test_no_inode_left(base, fresh_cluster):
     """Another program has taken them all."""
     cluster = prepared(fresh_cluster(3, setup="init", base=base, disks=()))
+    names = (base / "sheep1" / f"other-{number}" for number in itertools.count())
 
-    with suppress(OSError):
-        for number in itertools.count():
-            (base / "sheep1" / f"other-{number}").touch()
+    def takes_the_last():
+        with suppress(OSError):
+            for name in names:
+                name.touch()
+        return "has 0 inodes left" in health(cluster)
 
-    assert "has 0 inodes left" in health(cluster)
+    wait_until(takes_the_last, "the warning")  # the node may delete a file of its own meanwhile
     outlasts_an_epoch(cluster)
