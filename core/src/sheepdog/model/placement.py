@@ -70,7 +70,7 @@ class Placing:
         :param policy: of an erasure-coded object. Its shard indexes may have a gap (``positions_of``).
         """
         placed_as = self.placement_oid(oid)
-        if ring.layout_zones and ring.is_on_layout(oid, policy):
+        if ring.is_on_layout(oid, policy):
             return ring.serving(placed_as, copies)
         name = self.class_of_object(ring, oid)
         if not name:

@@ -230,6 +230,5 @@ class SickNodes:
         self._departures.pop(node, None)
         self._samples.clear()
         await self._membership.begin_epoch(vacancies=self._membership.next_vacancies(sick ^ {node}))
-        for link in self._peers.links() if why else ():
-            if link.node == node:
-                link.abort()  # its requests are repeated without the node, instead of waiting for it
+        if why and node != state.me.id:
+            self._peers.link(node).abort()  # its requests are repeated without the node, instead of waiting for it
