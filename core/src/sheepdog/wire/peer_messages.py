@@ -94,13 +94,13 @@ class ForwardedChange(Message):
     data: Buffer = b""
     copies: int = 0
     policy: int = 0
-    source: int = 0  # of a creation: the object whose bytes surround ``data``, 0 for zeros
+    source: int = 0  # of a creation: the object whose bytes surround ``data``; of a write: the inode that must name it
     length: int = 0  # of a discard
     cached: bool = False  # of a write: the replicas may acknowledge it before it is durable
 
     def header(self, epoch: int, id_: int) -> bytes:
         reused = self.length if self.opcode == own.DISCARD else self.source
-        flags = Flag.COW if reused or self.opcode == own.DISCARD else Flag.CACHE if self.cached else 0
+        flags = (Flag.COW if reused or self.opcode == own.DISCARD else 0) | (Flag.CACHE if self.cached else 0)
         return _header(
             self.opcode, epoch, id_, self.oid, data=self.data, copies=self.copies, policy=self.policy,
             offset=self.offset, cow_oid=reused, flags=flags,

@@ -94,13 +94,15 @@ class FakeCluster:
 
         self._do("read", oid, action, done)
 
-    def submit_write(self, oid, offset, data, done, *, copies=0, policy=0, client=None, cacheable=False):
+    def submit_write(self, oid, offset, data, done, *, copies=0, policy=0, client=None, if_mapped=False, **_):
         def action():
             if client is not None and not client.is_open():
                 return Result.NETWORK_ERROR, None
             if self._refused(oid):
                 return Result.READONLY, None
             if oid not in self.objects:
+                return Result.NO_OBJ, None
+            if if_mapped and map_view(self.objects[inode_oid(vid_of(oid))])[index_of(oid)] != vid_of(oid):
                 return Result.NO_OBJ, None
             if is_inode(oid) and MAP_OFFSET <= offset < SHORT_INODE_BYTES:
                 self._map_write(oid, offset, data)
@@ -179,6 +181,9 @@ class FakeCluster:
 
     def has_fenced(self, client, oid):
         return True
+
+    async def drain(self, vid):
+        return 0  # a creation is never repeated here
 
     def submit_flush(self, vid, done, client=None):
         def action():

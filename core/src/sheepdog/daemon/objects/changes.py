@@ -14,7 +14,8 @@ from sheepdog.daemon.objects.primary import OrderedChange, Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.references import References, is_map_write
 from sheepdog.daemon.objects.striped import Striped
-from sheepdog.model.ids import INODE_BIT
+from sheepdog.model.ids import INODE_BIT, index_of, vid_of
+from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.results import Result
 
@@ -49,13 +50,16 @@ class Changes:
             oid, offset, data, placement = change.oid, change.offset, change.data, change.placement
             fits = offset + len(data) <= placement.object_bytes
             is_write = change.opcode == FORWARD_WRITE and fits
-            if is_write and placement.identical and not (oid & INODE_BIT and is_map_write(oid, offset, len(data))):
+            is_plain = is_write and placement.identical and not change.source
+            if is_plain and not (oid & INODE_BIT and is_map_write(oid, offset, len(data))):
                 writes.append(change)
                 continue
             if writes:
                 self._primary.write(writes)
                 writes = []
-            if is_write:
+            if is_write and change.source:
+                self._write_if_mapped(change)
+            elif is_write:
                 write = self.references.write_map if placement.identical else self._striped.write
                 write(oid, offset, data, placement, change.applied)
             elif change.opcode == FORWARD_REMOVE:
@@ -69,6 +73,30 @@ class Changes:
                 self._create(oid, offset, data, change.source, placement, change.applied)
         if writes:
             self._primary.write(writes)
+
+    def _write_if_mapped(self, change: OrderedChange) -> None:
+        """Writes to a data object if the flat map of the inode ``source`` names it, and otherwise fails with NO_OBJ.
+
+        A creation replaces an object that the map does not name. The check and the write are one turn in the object's
+        queue, so no discard can free the object between them.
+        """
+        oid, offset, data, placement = change.oid, change.offset, change.data, change.placement
+
+        def entry_read(finish: Done, result: int, entry: Any) -> None:  # Any: the bytes on success
+            if result or int.from_bytes(entry, "little") != vid_of(oid):
+                finish(result or Result.NO_OBJ)
+            elif placement.identical:
+                self._primary.write_now(oid, offset, data, placement, finish, cached=change.cached)
+            else:
+                self._striped.write_now(oid, offset, data, placement, finish)
+
+        def start(finish: Done) -> None:
+            self._read(change.source, map_offset(index_of(oid)), MAP_ENTRY_BYTES, partial(entry_read, finish))
+
+        if placement.identical:
+            self._primary.queues.enter(oid, start, change.applied, (offset, offset + len(data), True))
+        else:
+            self._primary.queues.enter(oid, start, self._striped.hurried(oid, placement, change.applied))
 
     def _create(self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, done: Done) -> None:
         create_now = self._primary.create_now if placement.identical else self._striped.create_now

@@ -123,6 +123,8 @@ class Gateway:
         client: Client | None = None,
         cacheable: bool = False,
         wanted: Callable[[], bool] | None = None,
+        if_mapped: bool = False,
+        still_mapped: Callable[[], bool] | None = None,
     ) -> None:
         """Writes to an existing object.
 
@@ -131,9 +133,13 @@ class Gateway:
             none is applied after a change of a later client (see ``fencing``).
         :param cacheable: the client sends flushes, so on a write-back volume the write need not be durable yet.
         :param wanted: whether a change that has had to wait, or must be tried again, is still valid.
+        :param if_mapped: the primary writes only if the volume's flat map names the object, and else answers NO_OBJ.
+        :param still_mapped: is asked before each retry. Once it returns False, the write is made ``if_mapped``.
         """
         change = _Submitted(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client)
-        change.condition = wanted
+        change.condition, change.still_mapped = wanted, still_mapped
+        if if_mapped:
+            change.source = inode_oid(vid_of(oid))
         if cacheable and self.state.cached_volumes:
             change.cacheable = True
         self.attempt(change)
@@ -294,7 +300,8 @@ class Gateway:
                 continue
             link = placement.primary_link
             # What the lessee could not do goes to the primary, which then revokes the lease.
-            may_lease = is_first and known is not None and client is not None and change.opcode == FORWARD_WRITE
+            is_plain = change.opcode == FORWARD_WRITE and not change.source
+            may_lease = is_plain and is_first and known is not None and client is not None
             if link is None or (may_lease and (oid in leases.held or leases.asks_first(oid, change.data, placement))):
                 ordered_here.append(change)
                 continue
@@ -405,6 +412,7 @@ class _Submitted(Operation):
     cacheable = cached = False  # the client allows it; the present attempt does it
     view: View | None = None  # under which the present attempt is cached
     condition: Callable[[], bool] | None = None  # for another attempt
+    still_mapped: Callable[[], bool] | None = None
     earlier_drains: tuple[_Drain, ...] = ()  # these began before the change, and do not count it
 
     def __init__(
@@ -435,6 +443,8 @@ class _Submitted(Operation):
         self.running = False  # an attempt has begun and has no result yet
 
     def start(self) -> None:
+        if self.still_mapped is not None and not self.still_mapped():
+            self.source = inode_oid(vid_of(self.oid))
         self.gateway.attempt(self)
 
     def wanted(self) -> bool:

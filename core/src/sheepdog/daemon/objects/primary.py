@@ -56,7 +56,7 @@ class OrderedChange(Protocol):
     offset: int
     data: Buffer
     placement: Placement
-    source: int  # of a creation: the object whose bytes surround ``data``, 0 for zeros
+    source: int  # as in ``ForwardedChange``
     length: int  # of a discard
     cached: bool  # of a write: the replicas may acknowledge it before it is durable
 

@@ -186,14 +186,17 @@ class Striped:
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
-        if placement.here and self._needs_resync(oid, placement):
-            done = self._primary.recovery.hurried(oid, done)
-        write = StripeWrite(offset, data, placement, done)
+        write = StripeWrite(offset, data, placement, self.hurried(oid, placement, done))
         # Only the last round can take the write. Joining an earlier one could overtake a removal, creation or lease.
         last = self._primary.queues.last_waiting(oid)
         if not (isinstance(last, _Round) and last.take(write)):
             round_ = _Round(self, oid, write)
             self._primary.queues.enter(oid, round_, round_.ended)
+
+    def hurried(self, oid: int, placement: Placement, done: Done) -> Done:
+        """Wraps the callback of a write, so that a resync which the write has to wait for is not throttled."""
+        waits = placement.here and self._needs_resync(oid, placement)
+        return self._primary.recovery.hurried(oid, done) if waits else done
 
     def write_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """As ``write``, as part of an exclusive change."""

@@ -38,10 +38,14 @@ class ObjectIO(Protocol):
         policy: int = 0,
         client: Client | None = None,
         cacheable: bool = False,
+        if_mapped: bool = False,
+        still_mapped: Callable[[], bool] | None = None,
     ) -> None:
         """Bytes of an existing object are replaced at every replica.
 
         :param cacheable: on a write-back volume, the write need not be durable before the next flush.
+        :param if_mapped: the primary writes only if the volume's flat map names the object, and else answers NO_OBJ.
+        :param still_mapped: is asked before each retry. Once it returns False, the write is made ``if_mapped``.
         """
 
     def submit_create(
@@ -92,6 +96,9 @@ class ObjectIO(Protocol):
 
     def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
         """Makes every acknowledged write to the volume durable on all replica nodes."""
+
+    async def drain(self, vid: int) -> int:
+        """Waits for the changes of the volume's objects that are now in flight through this sheep."""
 
 
 async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes | bytearray | memoryview:

@@ -8,9 +8,9 @@ A part looks up the owner of its object in the block map:
 * an overlay that the volume has made (``model.overlays``): as its own object, but a write needs the map lease.
 
 The map in memory is trusted only while it is *exact* (``device_state``). Otherwise the inode decides: a read consults
-the inode first, a write to an own object succeeds only if the inode names the object before and after it, and every
-other change waits for the map lease. That an object exists proves nothing: a fault can delay or prevent its removal,
-and another gateway replaces it when it repeats a creation.
+the inode first, a write to an own object needs the inode to name the object, and every other change waits for the map
+lease. That an object exists proves nothing: a fault can delay or prevent its removal, and a gateway replaces it when it
+repeats a creation. The object's primary therefore checks the inode before such a write, and the gateway after it.
 
 A write that creates an object is complete only when the map entry is stored in the inode. While an index is *busy* with
 that, or is being freed, other changes to it wait. Reads use the old owner until the entry is being stored. From then on
@@ -285,8 +285,8 @@ class Write(Part):
         owner = self.owner = device.owners[index]
         self.exact = device.exact
         if owner == vid:
-            if not self.exact:
-                self._look_up()
+            if not (self.exact or device.io.has_fenced(self.client, inode_oid(vid))):
+                self._fence(self.resume)
                 return
             written = self._written
         elif not device.exact:
@@ -298,36 +298,17 @@ class Write(Part):
         else:
             self._create()
             return
-        device.io.submit_write(  # as ``_write_own``, which would cost the usual write one more call
-            owner << 32 | index, self.begin, self.data, written, copies=device.copies, policy=device.policy,
-            client=self.client, cacheable=True,
-        )  # fmt: skip
-
-    def _look_up(self) -> None:
-        """Starts a write to an own object without an exact map."""
-        device, inode = self.device, inode_oid(self.vid)
-        if not device.io.has_fenced(self.client, inode):
-            self._fence(self.resume)
-        elif device.map.frees:
-            device.io.submit_read(inode, map_offset(self.index), MAP_ENTRY_BYTES, self._looked_up)
-        else:
-            self._write_own()
-
-    def _write_own(self) -> None:
-        device = self.device
         device.io.submit_write(
-            self.vid << 32 | self.index, self.begin, self.data, self._written, copies=device.copies,
-            policy=device.policy, client=self.client, cacheable=True,
+            owner << 32 | index, self.begin, self.data, written, copies=device.copies, policy=device.policy,
+            client=self.client, cacheable=True, if_mapped=not self.exact and device.map.frees,
+            still_mapped=self._still_mapped,
         )  # fmt: skip
 
-    def _looked_up(self, result: int, data: Any) -> None:  # Any: the bytes on success
-        device = self.device
-        if result or int.from_bytes(data, "little") != self.vid:
-            self.failed(result or Result.NO_OBJ)
-        elif device.vid == self.vid == device.owners[self.index] and self.index not in device.busy and self.in_time():
-            self._write_own()
-        else:
-            self.resume()
+    def _still_mapped(self) -> bool:
+        """Whether a retry needs no check by the primary, which can make none in a tree."""
+        device, index = self.device, self.index
+        known = self.exact == device.exact and index not in device.busy and device.owners[index] == self.owner
+        return known or self.owner != self.vid or not device.map.frees
 
     def failed(self, result: int) -> None:
         if not (result == Result.NO_SPACE and len(self.data) and self.device.adoptions.make_room(self)):
