@@ -44,6 +44,13 @@ def test_order(steps):
     assert OID not in queues
 
 
+def test_slow_writes_to_other_bytes_run_together():
+    """They do so in any order, because QEMU may send a batch of sequential writes backwards."""
+    queues = ObjectQueues()
+
+    assert [queues.join(OID, (at, at + 2, True)) for at in (4, 2, 8, 0, 3)] == [True, True, True, True, False]
+
+
 def test_change_that_raises():
     """It fails alone, and the next one runs."""
     queues, held, results = ObjectQueues(), [], []

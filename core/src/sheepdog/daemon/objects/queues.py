@@ -6,8 +6,8 @@ a block map, and resyncs.
 
 Plain writes of a replicated object follow each other without waiting for responses, because a node applies the writes
 of one connection in the order in which they arrive. The exception is a *slow* write, which waits for a worker thread:
-a node that is still fetching its replica can apply such a write later than the next one. So a slow write overlaps in
-time only with writes to other bytes, as those of a sequential writer are.
+a node that is still fetching its replica can apply such a write later than the next one. A write that first reads the
+block map is slow too. A slow write overlaps in time only with writes to other bytes.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ Done: TypeAlias = Callable[[int], None]
 Start: TypeAlias = Callable[[Done], None]
 Span: TypeAlias = tuple[int, int, bool]  # of a plain write: its offset, its end, and whether it is slow
 
+RANGES_MAX = 64  # that a write is compared with; if there are more, it waits unless it lies beyond all of them
+
 
 class ObjectQueue:
     """The queue of one object. It exists only while a change is running."""
 
-    __slots__ = ("advancing", "end", "exclusive", "running", "slow", "waiting", "wanted")
+    __slots__ = ("advancing", "end", "exclusive", "ranges", "running", "waiting", "wanted")
 
     def __init__(self) -> None:
         self.running = 0
         self.exclusive = False
-        self.slow = False  # a slow write has joined since nothing was running
-        self.end = 0  # the highest end of the writes that have joined since then
+        self.end = 0  # the highest end of the writes that have joined since nothing was running
+        self.ranges: list[tuple[int, int]] | None = None  # these cover those writes, once one of them is slow
         self.advancing = False  # waiting changes are being started
         self.wanted: Callable[[], None] | None = None  # called when a change has to wait
         self.waiting: deque[_Turn] | None = None
@@ -45,10 +47,14 @@ class ObjectQueue:
             self.exclusive = True
         else:
             offset, end, slow = span
-            if self.exclusive or ((slow or self.slow) and offset < self.end):
+            if self.exclusive:
                 return False
-            if slow:
-                self.slow = True
+            if slow or self.ranges:
+                ranges = self.ranges or [(0, self.end)]
+                if offset < self.end and (len(ranges) > RANGES_MAX or any(a < end and offset < b for a, b in ranges)):
+                    return False
+                ranges.append((offset, end))
+                self.ranges = ranges
             if end > self.end:
                 self.end = end
         self.running += 1
@@ -120,8 +126,8 @@ class ObjectQueues:
         if queue.running:
             return
         if queue.waiting:
-            queue.exclusive = queue.slow = False
-            queue.end, queue.wanted = 0, None
+            queue.exclusive = False
+            queue.end, queue.ranges, queue.wanted = 0, None, None
             if queue.advancing:
                 return
             # A change that is refused ends at once and comes here again: the stack must not grow with each one.
