@@ -1,5 +1,7 @@
 """The data path breaks while the cluster driver works: the fewest sheep leave, and return when it works again."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -134,6 +136,35 @@ def test_joiner_that_cannot_reach_the_members():
         simulation.heal()
         await simulation.settled()
 
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize(("has_old_member", "staying"), [(False, [3, 4]), (True, [0, 0, 0])])
+def test_cut_off_zone_with_most_nodes(monkeypatch, has_old_member, staying):
+    """It leaves, unless a member is of release 1.3, which counts only nodes."""
+    apply = connectivity.Connectivity._apply_report
+
+    async def apply_without_zones(self, fields, sender):
+        await apply(self, {**fields, "by_zone": 0} if has_old_member and sender in old else fields, sender)
+
+    async def scenario(simulation):
+        await simulation.start(5)
+        for node in simulation.nodes[1:3]:
+            node.node = replace(node.node, zone=0)
+        await simulation.format(copies=3, shift=20)
+        await simulation.client("dog").create_volume("disk", OBJECTS * MiB)
+        old.append(simulation.nodes[4].node.id)
+        here = simulation.nodes[staying[0]]
+        guest = await Guest.open(here)
+        await keep_writing(guest, 1)
+
+        cut(simulation, *[(a, b) for a in (0, 1, 2) for b in (3, 4)])
+        await keep_writing(guest, 15)
+
+        assert members(here) == staying
+
+    old = []
+    monkeypatch.setattr(connectivity.Connectivity, "_apply_report", apply_without_zones)
     simulate(1, scenario)
 
 

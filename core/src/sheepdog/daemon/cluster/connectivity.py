@@ -64,6 +64,7 @@ class _Survey:
     round: int = ROLL_CALL
     broken: list[tuple[NodeId, NodeId]] = field(default_factory=list)
     voters: set[NodeId] = field(default_factory=set)
+    by_zone: bool = True  # release 1.3 ignores zones, and all members must reach the same result
 
 
 class Connectivity:
@@ -170,12 +171,12 @@ class Connectivity:
         others = [node.id for node in self._state.members if node.id != me]
         probed = [node for node in others if round_ == EVERY_PATH or (round_ == RECHECK and node in self.unreachable)]
         reached = await each({node: partial(self._probes.reaches, node, PROBE_S[round_]) for node in probed})
-        silent = [node for node in probed if not reached[node]]
+        silent = [node.pack() for node in sorted(probed) if not reached[node]]
         votes = round_ == ROLL_CALL and (await self._membership.driver_words()).get("role") == "voter"
         while self._survey is survey:
             try:
                 await self._membership.sequencer.submit(
-                    REPORT, epoch=epoch, round=round_, votes=votes, silent=[node.pack() for node in sorted(silent)]
+                    REPORT, epoch=epoch, round=round_, votes=votes, silent=silent, by_zone=True
                 )
                 return
             except SessionLost:
@@ -190,6 +191,7 @@ class Connectivity:
             return
         survey.broken += [(sender, node) for node in _nodes(fields.get("silent"))]
         survey.awaited.remove(sender)
+        survey.by_zone &= bool(messages.integer(fields, "by_zone"))
         if messages.integer(fields, "votes"):
             survey.voters.add(sender)
         if survey.awaited:
@@ -204,7 +206,10 @@ class Connectivity:
             self._spawn(self._report, survey, survey.round)
 
     def _conclude(self, survey: _Survey) -> None:
-        members = [Candidate(node.id, bool(node.space), node.id in survey.voters) for node in self._state.members]
+        members = [
+            Candidate(node.id, bool(node.space), node.id in survey.voters, node.zone if survey.by_zone else 0)
+            for node in self._state.members
+        ]
         dropped = members_to_drop(members, survey.broken)
         if not dropped:
             self._survey = None
