@@ -10,7 +10,8 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.objects.striped_undo import ShardUndo, UndoState
+from sheepdog.daemon.objects.striped_undo import ShardUndo
+from sheepdog.daemon.objects.undo_decisions import UndoState
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict
 from sheepdog.daemon.recovery.notes import MARKS_MAX, FileNotes, Notes, Progress
 from sheepdog.daemon.runtime.awaiting import result_of

@@ -34,13 +34,13 @@ import random
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from struct import Struct
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import anyio
 
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.daemon.objects.divergent import DivergentObjects
+from sheepdog.daemon.objects.undo_decisions import STATE_BYTES_MAX, Resolve, UndoState, decision_for, state_in
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import collect, worse
 from sheepdog.daemon.state import SheepState
@@ -48,13 +48,10 @@ from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import REDO_BYTES_MAX
 from sheepdog.daemon.storage.undo_memory import (
-    COUNT_MASK,
-    NODE_PACKED_BYTES,
     CodedChange,
     Pieces,
     Record,
     UndoMemory,
-    unpack_nodes,
 )
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
 from sheepdog.model.ids import vid_of
@@ -67,32 +64,7 @@ logger = logging.getLogger(__name__)
 
 Done: TypeAlias = Callable[[int, Any], None]  # Any: whatever the operation gives
 
-# The record's number, epoch and primary's start, and whether the shard has the whole change. Then, for the queried
-# number, whether its primary is known and whether it is complete. Last, the number of nodes.
-_STATE = Struct("<QIIBBBB")
 BORROWED = 0  # a lessee's start: after a crash of all nodes, the primary's changes are later, whatever the clocks say
-STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
-
-
-class UndoState(NamedTuple):
-    """A member's report on its undo record of one object."""
-
-    number: int  # of its record, 0 for none
-    epoch: int
-    start: int
-    whole: bool  # the shard has all of that change
-    knows: bool  # it knows the queried change's primary, so a missing record is evidence
-    complete: bool  # the queried change is known to be complete
-    replica_nodes: tuple[NodeId, ...]
-
-    @property
-    def age(self) -> tuple[int, int, int]:
-        """A sort key that grows with each change of one object."""
-        return self.epoch, self.start, self.number & COUNT_MASK
-
-    def has(self, last: UndoState) -> bool:
-        """Whether the shard has all of the change that ``last`` describes."""
-        return self.number == last.number and self.whole
 
 
 class ShardUndo:
@@ -316,10 +288,7 @@ class ShardUndo:
         self._preparing.pop(oid, None)
         if asked:
             self.memory.mark(self._base >> 32, self._divergent.low_water)
-        state = state_in(self.memory, oid, asked)
-        return _STATE.pack(*state[:-1], len(state.replica_nodes)) + b"".join(
-            node.pack() for node in state.replica_nodes
-        )
+        return state_in(self.memory, oid, asked).pack()
 
     def decide(self, oid: int, number: int, stays: bool, done: Done) -> None:
         """Keeps or rolls back the change on this node. A record of any other change of the object is kept."""
@@ -404,11 +373,11 @@ class ShardUndo:
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         """Queries the undo record that ``node`` has of the object."""
         if node == self._state.me.id:
-            done(0, _unpack(self.state_of(oid, number)))
+            done(0, UndoState.unpack(self.state_of(oid, number)))
             return
 
         def answered(response: Response) -> None:
-            done(response.result, None if response.result else _unpack(response.body))
+            done(response.result, None if response.result else UndoState.unpack(response.body))
 
         self._peers.link(node).request(UndoQuery(oid, number, STATE_BYTES_MAX), self._state.epoch, answered)
 
@@ -419,30 +388,6 @@ class ShardUndo:
             return
         message = UndoDecision(oid, number, stays)
         self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
-
-
-def state_in(memory: UndoMemory, oid: int, asked: int) -> UndoState:
-    """The report of a node with this memory on an object, and on the change with the number ``asked``."""
-    knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
-    if (record := memory.records.get(oid)) is None:
-        return UndoState(0, 0, 0, False, knows, complete, ())
-    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.nodes)
-
-
-def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, bool]:
-    """The change that a decision concerns on a node with this record, and whether it stays there."""
-    if record is not None and record.undoing and record.number == number:
-        # Other nodes have rolled it back. It only seems complete because its sender has stopped waiting for us.
-        return number, False
-    if not stays and record is not None and record.number != number:
-        return record.number, True  # the one before, which was complete when the other one began
-    return number, stays
-
-
-def _unpack(body: Buffer) -> UndoState:
-    number, epoch, start, whole, knows, complete, count = _STATE.unpack_from(body)
-    replica_nodes = unpack_nodes(body, _STATE.size, count)
-    return UndoState(number, epoch, start, bool(whole), bool(knows), bool(complete), replica_nodes)
 
 
 def put_back(store: LocalStore, record: Record, durable: bool) -> None:
@@ -508,102 +453,3 @@ def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:
         for key, epoch in dict(versions).items():
             store.retire(key, epoch)
         store.sync_stale()
-
-
-class Members(Protocol):
-    """The nodes that take part in a decision: running ones (``ShardUndo``), or the directories of stopped ones."""
-
-    @property
-    def epoch(self) -> int: ...
-    def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None: ...
-    def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None: ...
-
-
-class Resolve:
-    """The decision on one object's last change. It is bound to one epoch, as the next may have another primary."""
-
-    __slots__ = ("_clears", "_done", "_epoch", "_left", "_need", "_oid", "_result", "_states", "_undo")
-
-    def __init__(
-        self, undo: Members, oid: int, need: int, done: Callable[[int], None], *, clears: bool = False
-    ) -> None:
-        """:param clears: tell all nodes, even if none reports a record. A journal may still have one."""
-        self._clears = clears
-        self._need = need
-        self._undo = undo
-        self._oid = oid
-        self._done = done
-        self._epoch = undo.epoch
-        self._left = 0
-        self._result = 0
-        self._states: dict[NodeId, UndoState] = {}
-
-    def start(self, nodes: list[NodeId]) -> None:
-        self._ask(nodes, 0, self._collected)
-
-    def _ask(self, nodes: list[NodeId], number: int, then: Callable[[], None]) -> None:
-        self._left = len(nodes) + 1
-        for node in nodes:
-            self._undo.ask(node, self._oid, number, partial(self._answered, node, then))
-        self._one(then)
-
-    def _answered(self, node: NodeId, then: Callable[[], None], result: int, state: UndoState | None) -> None:
-        if state is None:
-            self._result = result or Result.NETWORK_ERROR
-        else:
-            self._states[node] = state
-        self._one(then)
-
-    def _one(self, then: Callable[[], None]) -> None:
-        self._left -= 1
-        if not self._left:
-            if self._result:
-                self._done(self._result)
-            elif self._undo.epoch != self._epoch:
-                self._done(Result.OLD_NODE_VER)
-            else:
-                then()
-
-    def _collected(self) -> None:
-        records = sorted((state for state in self._states.values() if state.number), key=lambda state: state.age)
-        if not records:
-            if self._clears:
-                self._tell(0, True)
-            else:
-                self._done(0)
-            return
-        last = records[-1]
-        present = [state for node, state in self._states.items() if node in last.replica_nodes]
-        if not all(state.has(last) for state in present):
-            # The start of a primary is a time, so of two starts in one epoch the later may seem to be the earlier.
-            rivals = [one for one in records if one.epoch == last.epoch and one.number >> 32 != last.number >> 32]
-            self._ask(list(self._states), last.number, partial(self._judge, last, rivals))
-        elif len(present) < self._need:
-            self._done(0)
-        else:
-            self._tell(last.number, True)
-
-    def _judge(self, last: UndoState, rivals: list[UndoState]) -> None:
-        """:param rivals: the records that may be later than ``last``, if that is complete."""
-        states = self._states
-        complete = any(state.complete for state in states.values())
-        if complete and rivals:
-            self._ask(list(states), rivals[-1].number, partial(self._judge, rivals[-1], []))
-            return
-        lacking = any(
-            not state.has(last) and node in last.replica_nodes and state.knows for node, state in states.items()
-        )
-        self._tell(last.number, not lacking or complete)
-
-    def _tell(self, number: int, stays: bool) -> None:
-        nodes = [node for node, state in sorted(self._states.items()) if state.number or stays]
-        self._left = len(nodes) + 1
-
-        def told(result: int) -> None:
-            if result and self._result in (0, Result.NO_SPACE):
-                self._result = result
-            self._one(lambda: self._done(0))
-
-        for node in nodes:
-            self._undo.tell(node, self._oid, number, stays, told)
-        told(0)

@@ -13,8 +13,8 @@ from itertools import permutations
 from typing import NamedTuple, cast
 
 from sheepdog.daemon.identity import SHUT_DOWN
-from sheepdog.daemon.objects import striped_undo
-from sheepdog.daemon.objects.striped_undo import Resolve, UndoState
+from sheepdog.daemon.objects.striped_undo import put_back
+from sheepdog.daemon.objects.undo_decisions import Resolve, UndoState, decision_for, state_in
 from sheepdog.daemon.recovery.offline.ages import Ages, Source
 from sheepdog.daemon.recovery.offline.choice import Choice, Held
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -42,11 +42,11 @@ class _Directories:
         self.decided: dict[Source, tuple[int, bool]] = {}
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
-        done(0, striped_undo.state_in(self._sources[node].node.undo, oid, number))
+        done(0, state_in(self._sources[node].node.undo, oid, number))
 
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
         source = self._sources[node]
-        self.decided[source] = striped_undo.decision_for(source.node.undo.records.get(oid), number, stays)
+        self.decided[source] = decision_for(source.node.undo.records.get(oid), number, stays)
         done(0)
 
 
@@ -82,7 +82,7 @@ def _rolled_back(held: Held, oid: int) -> Held | None:
     if record is None or record.key != held.key:
         return held
     overlay = held.source.node.store.part(held.key)
-    striped_undo.put_back(cast(LocalStore, overlay), record, durable=False)
+    put_back(cast(LocalStore, overlay), record, durable=False)
     versions = (one for one in overlay.versions.get(held.key, ()) if not one.superseded)
     return next((held._replace(version=one) for one in versions if one.stale == held.version.stale), None)
 
