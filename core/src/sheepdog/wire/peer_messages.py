@@ -462,10 +462,13 @@ class UndoDecision(Message):
     oid: int
     sequence: int
     stays: bool
+    missed_in: int = 0  # the epoch in which it was decided to stay, if a node that may lack it was absent then
 
     def header(self, epoch: int, id_: int) -> bytes:
-        return _header(self.opcode, epoch, id_, self.oid, cow_oid=self.sequence, tgt_epoch=int(self.stays))
+        return _header(
+            self.opcode, epoch, id_, self.oid, cow_oid=self.sequence, tgt_epoch=int(self.stays), offset=self.missed_in
+        )
 
     @classmethod
     def of(cls, request: Request) -> Self:
-        return cls(request.oid, request.cow_oid, bool(request.tgt_epoch))
+        return cls(request.oid, request.cow_oid, bool(request.tgt_epoch), request.offset)

@@ -12,8 +12,9 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped_undo
+from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.errors import StoreFull
+from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
@@ -115,6 +116,43 @@ async def test_returning_node_repeats_a_rollback(monkeypatch):
         await made.recovered()
 
         assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD
+
+
+async def keep_without_a_node(made, *reached):
+    """A write reaches those shards, and is kept without the first node. Nothing is rebuilt before that returns."""
+    oid = made.object_on(0, 1, 2, copies=3)
+    await made.sheep[0].objects.create(oid, 0, OLD)
+    await made.sheep[0].objects.write(oid, 0, OLD)
+    await begin(made, oid, NEW)(*reached)
+    with pytest.MonkeyPatch.context() as hanging:
+        hanging.setattr(Resyncer, "_restore_shards", AsyncMock(return_value=Result.NETWORK_ERROR))
+        await made.change(1, 2)
+        await until(lambda: oid in made.sheep[2].gateway.striped.undo.memory.missed, "the decision")
+        await made.change(2)
+    await made.change(0, 2)
+    return oid
+
+
+async def test_returning_node_lacks_a_kept_write():
+    """Its shard and a new one would decode to garbage, so the object waits for the third node."""
+    async with two_one(3) as made:
+        oid = await keep_without_a_node(made, 1, 2)
+
+        with pytest.raises(SheepdogError):
+            await made.sheep[2].objects.read(oid, 0, len(NEW))
+        await made.change(0, 1, 2)
+        await made.recovered()
+
+        assert bytes(await made.sheep[0].objects.read(oid, 0, len(NEW))) == NEW
+        assert not any(one.gateway.striped.undo.memory.missed for one in made.sheep)
+
+
+async def test_returning_node_has_a_kept_write():
+    """Its undo record shows that, so its shard is used."""
+    async with two_one(3) as made:
+        oid = await keep_without_a_node(made, 0, 1, 2)
+
+        assert bytes(await made.sheep[2].objects.read(oid, 0, len(NEW))) == NEW
 
 
 async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):

@@ -1,4 +1,4 @@
-"""A rollback keeps the checksums of its shard, and one that has failed is still due after a restart."""
+"""A rollback keeps the checksums of its shard. A failed one, and a decision without a node, outlast a restart."""
 
 from __future__ import annotations
 
@@ -79,5 +79,22 @@ def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, j
     ShardUndo(SimpleNamespace(observe=id), None, None, shards).decide(KEY.oid, PRIMARY | 1, True, lambda *_: None)
 
     assert (sheep.get(KEY), sheep.get(OTHER)) == (OLD, NEW)
+    sheep.end()
+    assert not left_journal(str(tmp_path), SMALL_WRITES) and not left_journal(str(tmp_path), JOURNAL)
+
+
+@pytest.mark.parametrize("journal", [False, True])
+def test_decision_without_a_node_outlasts_restarts(tmp_path, make_store, whole, journal):
+    """A crash and a clean stop keep it. After a clean epoch, the next stop removes the log."""
+    sheep = changed(tmp_path, make_store, whole, journal=journal)
+    sheep.store.log.keep_change(KEY.oid, PRIMARY | 1, 4)
+    sheep.crash()
+    sheep.files.close()
+    for _ in range(2):
+        Sheep(tmp_path, make_store, journal=journal).end()
+
+    sheep = Sheep(tmp_path, make_store, journal=journal)
+    assert sheep.store.log.undo_left.missed == {KEY.oid: (PRIMARY | 1, 4)}
+    sheep.store.log.forget_missed(4)
     sheep.end()
     assert not left_journal(str(tmp_path), SMALL_WRITES) and not left_journal(str(tmp_path), JOURNAL)

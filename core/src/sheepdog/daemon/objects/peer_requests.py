@@ -316,7 +316,7 @@ class PeerRequests:
 
     def _undo_decision(self, _: ClientConnection, request: Request, respond: Done) -> None:
         decision = messages.UndoDecision.of(request)
-        self._undo.decide(decision.oid, decision.sequence, decision.stays, respond)
+        self._undo.decide(decision.oid, decision.sequence, decision.stays, respond, decision.missed_in)
 
     # ---- as a primary
 

@@ -11,7 +11,8 @@ record* for each object: the bytes of its shard before the last change, and the 
 * Otherwise it was never acknowledged, and the nodes that have all or part of it restore the old bytes.
 
 If all present nodes have the change but are too few to compute anything, it stays undecided, because the nodes that
-return may lack it.
+return may lack it. If they are enough, it stays, although an absent node may lack it. The members then remember the
+decision until an epoch is clean, so that no rebuild mixes that node's shard with theirs (``missed``).
 
 A record is dropped when the object's next change replaces it, or when its change is decided. A change's number consists
 of 32 bits that the primary draws at random when it starts, and its count of changes. Each change carries the primary's
@@ -38,11 +39,13 @@ from typing import Any, TypeAlias
 
 import anyio
 
+from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.undo_decisions import STATE_BYTES_MAX, Resolve, UndoState, decision_for, state_in
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import collect, worse
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
@@ -53,7 +56,7 @@ from sheepdog.daemon.storage.undo_memory import (
     Record,
     UndoMemory,
 )
-from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull
+from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Response
@@ -290,17 +293,17 @@ class ShardUndo:
             self.memory.mark(self._base >> 32, self._divergent.low_water)
         return state_in(self.memory, oid, asked).pack()
 
-    def decide(self, oid: int, number: int, stays: bool, done: Done) -> None:
+    def decide(self, oid: int, number: int, stays: bool, done: Done, missed_in: int = 0) -> None:
         """Keeps or rolls back the change on this node. A record of any other change of the object is kept."""
         shards = self._shards
         record = self.memory.records.get(oid)
         number, stays = decision_for(record, number, stays)
         if stays:
-            self.memory.keep(oid, number)
+            self.memory.keep(oid, number, missed_in)
             if shards is not None and (log := shards.store.log) is not None:
                 # After the change itself, which may be on its way to the journal still.
                 key = record.key if record is not None else ShardKey(oid)
-                shards.run(key, partial(log.keep_change, oid, number), done, alters=False)
+                shards.run(key, partial(log.keep_change, oid, number, missed_in), done, alters=False)
             else:
                 done(0, None)
             return
@@ -319,6 +322,13 @@ class ShardUndo:
 
         self.memory.doubt(record.key, record.number)
         shards.run(record.key, lambda: put_back(store, record, durable), ended)
+
+    def epoch_is_clean(self, epoch: int) -> None:
+        """Drops the decisions that only a rebuild from the shards of earlier epochs needs."""
+        if self.memory.missed:
+            self.memory.forget_missed(epoch)
+            if self._shards is not None and (log := self._shards.store.log) is not None:
+                self._shards.submit(partial(log.forget_missed, epoch), lambda *_: None)
 
     def is_half_way(self, oid: int) -> bool:
         """Whether a rollback has begun or is due here. The shard must not be read, because it may be stale."""
@@ -356,6 +366,28 @@ class ShardUndo:
         await event.wait()
         return results[0]
 
+    async def missed(self, oid: int) -> tuple[int, set[NodeId]]:
+        """The last epoch in which a change was kept without one of its nodes, or 0, and the members that have it.
+
+        :raises TransportError: a member does not answer.
+        """
+        decisions = [state.missed for state in (await self._states(oid, 0)).values() if state.missed]
+        if not decisions:
+            return 0, set()
+        number, epoch = max(decisions, key=lambda missed: missed.epoch)
+        return epoch, {node for node, state in (await self._states(oid, number)).items() if state.shows(number)}
+
+    async def _states(self, oid: int, number: int) -> dict[NodeId, UndoState]:
+        async def state_on(node: NodeId) -> UndoState:
+            state: UndoState | None = await completed(
+                lambda done: self.ask(node, oid, number, lambda _, answer: done(None, answer))
+            )
+            if state is None:
+                raise TransportError(f"node {node.text} does not answer")
+            return state
+
+        return await each({node: partial(state_on, node) for node in self.members(oid)})
+
     @property
     def epoch(self) -> int:
         """The epoch that queries and decisions carry."""
@@ -381,13 +413,14 @@ class ShardUndo:
 
         self._peers.link(node).request(UndoQuery(oid, number, STATE_BYTES_MAX), self._state.epoch, answered)
 
-    def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
+    def tell(self, node: NodeId, decision: UndoDecision, done: Callable[[int], None]) -> None:
         """Sends the decision to ``node``."""
         if node == self._state.me.id:
-            self.decide(oid, number, stays, lambda result, _: done(result))
+            self.decide(
+                decision.oid, decision.sequence, decision.stays, lambda result, _: done(result), decision.missed_in
+            )
             return
-        message = UndoDecision(oid, number, stays)
-        self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
+        self._peers.link(node).request(decision, self._state.epoch, lambda response: done(response.result))
 
 
 def put_back(store: LocalStore, record: Record, durable: bool) -> None:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from struct import Struct
 from typing import NamedTuple, Protocol
 
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.storage.undo_memory import COUNT_MASK, NODE_PACKED_BYTES, Record, UndoMemory, unpack_nodes
+from sheepdog.daemon.storage.undo_memory import COUNT_MASK, NODE_PACKED_BYTES, Missed, Record, UndoMemory, unpack_nodes
 from sheepdog.model.node import NodeId
+from sheepdog.wire.peer_messages import UndoDecision
 from sheepdog.wire.results import Result
 
 # The record's number, epoch and primary's start, and whether the shard has the whole change. Then, for the queried
 # number, whether its primary is known and whether it is complete. Last, the number of nodes.
 _STATE = Struct("<QIIBBBB")
-STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
+_MISSED = Struct("<QI")  # follows the nodes, if there is such a decision
+STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES + _MISSED.size
 
 
 class UndoState(NamedTuple):
@@ -28,6 +30,7 @@ class UndoState(NamedTuple):
     knows: bool  # it knows the queried change's primary, so a missing record is evidence
     complete: bool  # the queried change is known to be complete
     replica_nodes: tuple[NodeId, ...]
+    missed: Missed | None = None
 
     @property
     def age(self) -> tuple[int, int, int]:
@@ -38,24 +41,31 @@ class UndoState(NamedTuple):
         """Whether the shard has all of the change that ``last`` describes."""
         return self.number == last.number and self.whole
 
+    def shows(self, asked: int) -> bool:
+        """Whether the node has all of the queried change, or had it when its record was dropped."""
+        return self.whole if self.number == asked else self.complete
+
     def pack(self) -> bytes:
         """The response to STRIP_STATE."""
-        return _STATE.pack(*self[:6], len(self.replica_nodes)) + b"".join(map(NodeId.pack, self.replica_nodes))
+        nodes, missed = map(NodeId.pack, self.replica_nodes), _MISSED.pack(*self.missed) if self.missed else b""
+        return b"".join((_STATE.pack(*self[:6], len(self.replica_nodes)), *nodes, missed))
 
     @classmethod
     def unpack(cls, body: Buffer) -> UndoState:
         """The inverse of ``pack``."""
         number, epoch, start, whole, knows, complete, count = _STATE.unpack_from(body)
-        replica_nodes = unpack_nodes(body, _STATE.size, count)
-        return cls(number, epoch, start, bool(whole), bool(knows), bool(complete), replica_nodes)
+        replica_nodes, end = unpack_nodes(body, _STATE.size, count), _STATE.size + count * NODE_PACKED_BYTES
+        missed = Missed(*_MISSED.unpack_from(body, end)) if len(body) > end else None
+        return cls(number, epoch, start, bool(whole), bool(knows), bool(complete), replica_nodes, missed)
 
 
 def state_in(memory: UndoMemory, oid: int, asked: int) -> UndoState:
     """The report of a node with this memory on an object, and on the change with the number ``asked``."""
     knows, complete = asked >> 32 in memory.marks, bool(asked) and memory.complete(oid, asked)
-    if (record := memory.records.get(oid)) is None:
-        return UndoState(0, 0, 0, False, knows, complete, ())
-    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.nodes)
+    record, missed = memory.records.get(oid), memory.missed.get(oid)
+    if record is None:
+        return UndoState(0, 0, 0, False, knows, complete, (), missed)
+    return UndoState(record.number, record.epoch, record.start, record.whole, knows, complete, record.nodes, missed)
 
 
 def decision_for(record: Record | None, number: int, stays: bool) -> tuple[int, bool]:
@@ -74,7 +84,7 @@ class Members(Protocol):
     @property
     def epoch(self) -> int: ...
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None: ...
-    def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None: ...
+    def tell(self, node: NodeId, decision: UndoDecision, done: Callable[[int], None]) -> None: ...
 
 
 class Resolve:
@@ -138,6 +148,8 @@ class Resolve:
             self._ask(list(self._states), last.number, partial(self._judge, last, rivals))
         elif len(present) < self._need:
             self._done(0)
+        elif len(present) < len(last.replica_nodes):
+            self._ask(list(self._states), last.number, partial(self._judge, last, []))  # is it known to be complete?
         else:
             self._tell(last.number, True)
 
@@ -151,9 +163,20 @@ class Resolve:
         lacking = any(
             not state.has(last) and node in last.replica_nodes and state.knows for node, state in states.items()
         )
-        self._tell(last.number, not lacking or complete)
+        earlier = [
+            state.missed.epoch for state in states.values() if state.missed and state.missed.number == last.number
+        ]
+        if earlier:
+            # A node that has returned without the change must not take it for one that it has.
+            behind = {node for node in last.replica_nodes if node in states and not states[node].shows(last.number)}
+            self._tell(last.number, True, min(earlier), behind)
+        elif lacking or complete or states.keys() >= set(last.replica_nodes):
+            self._tell(last.number, not lacking or complete)
+        else:
+            self._tell(last.number, True, self._epoch)
 
-    def _tell(self, number: int, stays: bool) -> None:
+    def _tell(self, number: int, stays: bool, missed_in: int = 0, behind: Container[NodeId] = ()) -> None:
+        """:param behind: nodes that only drop their records."""
         nodes = [node for node, state in sorted(self._states.items()) if state.number or stays]
         self._left = len(nodes) + 1
 
@@ -163,5 +186,8 @@ class Resolve:
             self._one(lambda: self._done(0))
 
         for node in nodes:
-            self._undo.tell(node, self._oid, number, stays, told)
+            only_drop = UndoDecision(self._oid, 0, True)
+            self._undo.tell(
+                node, only_drop if node in behind else UndoDecision(self._oid, number, stays, missed_in), told
+            )
         told(0)

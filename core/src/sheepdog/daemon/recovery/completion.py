@@ -32,6 +32,7 @@ class Completion:
     :param _marker: ``None`` on a gateway, as is ``_purger``.
     :param _announce: broadcasts that this node has finished the recovery of an epoch.
     :param _sweep: schedules the removal of what deleted volumes have left behind.
+    :param _became_clean: is called with each epoch that becomes clean.
     """
 
     _state: SheepState
@@ -47,6 +48,7 @@ class Completion:
     _spawn: Spawn
     _announce: Callable[[int], Awaitable[None]]
     _sweep: Callable[[], None]
+    _became_clean: Callable[[int], None]
 
     def __post_init__(self) -> None:
         self._finished: dict[int, set[NodeId]] = {}  # by epoch
@@ -116,6 +118,7 @@ class Completion:
         shared.progress.clean_epoch = epoch
         shared.progress.learn({member.id.text: epoch for member in state.ring.nodes})
         shared.divergent.trust()
+        self._became_clean(epoch)
         if not self._run.active:
             self.purge_soon(again)
         self._saved.save_soon()

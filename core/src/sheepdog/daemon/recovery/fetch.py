@@ -21,14 +21,15 @@ time has been passed on, or belongs to an object that was removed since.
 For an erasure-coded object, the same walk collects shards until it has enough (``need``), because shards from epochs
 without a change fit together. But a node that died during a change may lack it, while the others have decided to keep
 it (``objects.striped_undo``). So the search uses shards of nodes that have been absent since only if the others are not
-enough, and then prefers the nodes that stayed longest.
+enough, and then prefers the nodes that stayed longest. If there was such a decision, the node must show that it has the
+change. Otherwise its shard would decode to garbage, so the object waits for another node.
 """
 
 from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
@@ -55,6 +56,7 @@ RINGS_MAX = 4096
 
 # The ring of an epoch, or None if no member knows it. Raises TransportError if only a silent member may know it.
 RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]
+MissedOf: TypeAlias = Callable[[int], Awaitable[tuple[int, set[NodeId]]]]  # as ``ShardUndo.missed``
 Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
@@ -114,9 +116,12 @@ class Finder(Asker):
         pace: Pace,
         shards: Shards | None,
         ring_of: RingOf,
+        missed: MissedOf | None = None,
     ) -> None:
+        """:param missed: ``None`` if the caller compares the undo records itself."""
         super().__init__(state, peers, executor, reader, shared, pace, shards)
         self._ring_of = ring_of
+        self._missed = missed
         self._rings: dict[int, Ring] = {}
         self._unknown: dict[int, int] = {}  # for an epoch that no member knew, the epoch in which they were asked
 
@@ -170,8 +175,17 @@ class Finder(Asker):
         found = await walk(returned=placement.identical)
         if found.passed_over and len(found.parts) < need:
             self._still(epoch)
-            found = await walk(returned=True)
+            found = await walk(returned=True, behind=await self._behind(oid))
         return found
+
+    async def _behind(self, oid: int) -> dict[NodeId, int]:
+        """The members that may lack a change which was kept in their absence, and the epoch of that decision."""
+        epoch, having = await self._missed(oid) if self._missed is not None else (0, set())
+        if not epoch:
+            return {}
+        if (ring := await self.ring(epoch)) is not None:
+            having |= {node.id for node in ring.with_disks} - ring.vacancies.vacant
+        return {node.id: epoch for node in self._state.ring.with_disks if node.id not in having}
 
     async def _walk(
         self,
@@ -184,8 +198,12 @@ class Finder(Asker):
         ask: Ask,
         *,
         returned: bool,
+        behind: Mapping[NodeId, int] | None = None,
     ) -> Found:
-        """As ``find``. Without ``returned``, nodes that have left and returned since an epoch count as absent."""
+        """As ``find``. Without ``returned``, nodes that have left and returned since an epoch count as absent.
+
+        :param behind: nodes whose shards are not used for the epochs before these.
+        """
         state = self._state
         epoch = state.epoch
         away: dict[NodeId, int] = {}  # erasure coding only: the first epoch after ``older`` without that member
@@ -225,6 +243,9 @@ class Finder(Asker):
                     continue
                 if node in away and not returned:
                     found.passed_over = True
+                    continue
+                if behind and older < behind.get(node, 0):
+                    found.doubtful, found.since = True, found.since or older
                     continue
                 if skip_own and older == epoch and node == state.me.id:
                     proved = proved or older > self._lossy()

@@ -150,7 +150,17 @@ class Recovery:
         answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release)
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
-        self.finder = finder = Finder(state, peers, executor, reader, shared, pace, shards, ring_of)
+        self.finder = finder = Finder(
+            state,
+            peers,
+            executor,
+            reader,
+            shared,
+            pace,
+            shards,
+            ring_of,
+            lambda oid: gateway().striped.undo.missed(oid),
+        )
         self._references = references = ReferenceChecker(state, shared, batcher, gateway)
         self._salvage = salvage = None
         if shards is not None and reader is not None and ask is not None:
@@ -213,7 +223,7 @@ class Recovery:
         )
         self._completion = completion = Completion(
             state, shared, causes, run, saved, planner, missing, deferral, marker, purger, spawn, announce,
-            self.volume_deleted,
+            self.volume_deleted, lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
         )  # fmt: skip
         self._runner = Runner(causes, run, planner, fetch_loop, completion, missing, writer)
 

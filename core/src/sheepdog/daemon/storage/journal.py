@@ -244,11 +244,17 @@ class Journal:
             self._undo.mark(primary, low_water)
             self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({primary: low_water}, {}))
 
-    def keep_change(self, oid: int, number: int) -> None:
-        """Logs the decision that this change of an erasure-coded object stays."""
+    def keep_change(self, oid: int, number: int, missed_in: int = 0) -> None:
+        """Logs the decision that this change of an erasure-coded object stays, as in ``UndoMemory.keep``."""
         with self._lock:
-            self._undo.keep(oid, number)
-            self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({}, {oid: number}))
+            self._undo.keep(oid, number, missed_in)
+            missed = {oid: self._undo.missed[oid]} if missed_in else None
+            self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({}, {oid: number}, missed))
+
+    def forget_missed(self, clean_epoch: int) -> None:
+        """As ``UndoMemory.forget_missed``. It logs nothing, because a decision that a replay restores is harmless."""
+        with self._lock:
+            self._undo.forget_missed(clean_epoch)
 
     def drop_undo(self, key: ShardKey) -> int:
         """Drops the undo record of the shard. Returns the number of the entry, or 0 if it had no record."""
@@ -573,8 +579,9 @@ class Journal:
             self._news.wait()
 
     def finish(self) -> None:
-        """Flushes all shards at a clean stop, and removes the files unless the next start has a rollback to do."""
-        keep = any(record.undoing for record in self.undo().records.values())
+        """Flushes all shards at a clean stop, and removes the files unless a rollback or a rebuild needs them."""
+        undo = self.undo()
+        keep = bool(undo.missed) or any(record.undoing for record in undo.records.values())
         try:
             if keep:
                 self._keep_only_undo()

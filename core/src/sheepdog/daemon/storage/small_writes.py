@@ -76,7 +76,9 @@ class SmallWriteLog:
         """
         if left is not None:
             self.left.undo = left.undo
-        if self._made is None and (left_journal(self._directory, SMALL_WRITES) or self.left.undo.marks):
+        if self._made is None and (
+            left_journal(self._directory, SMALL_WRITES) or self.left.undo.marks or self.left.undo.missed
+        ):
             self._made = self._make()
 
     def give_up(self) -> None:
@@ -305,9 +307,13 @@ class UndoLog(CodedLog):
         if self._log.get() is not None:
             super().meet_primary(primary, low_water)
 
-    def keep_change(self, oid: int, number: int) -> None:
+    def keep_change(self, oid: int, number: int, missed_in: int = 0) -> None:
         if self._log.get() is not None:
-            super().keep_change(oid, number)
+            super().keep_change(oid, number, missed_in)
+
+    def forget_missed(self, clean_epoch: int) -> None:
+        if self._log.made is not None:
+            super().forget_missed(clean_epoch)
 
     def doubt_change(self, record: Record) -> None:
         if self._log.made is not None:

@@ -8,7 +8,7 @@ a ``snapshot`` of it at the start of each file, so that it can empty the previou
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from struct import Struct
 from typing import NamedTuple
 
@@ -31,6 +31,8 @@ _REDO, _WHOLE, _EXCHANGE, _UNDOING = 1, 2, 4, 8
 _PIECE = Struct("<QI")
 _PAIR = Struct("<QQ")
 _COUNTS = Struct("<II")
+_COUNT = Struct("<I")
+_MISSED = Struct("<QQI")  # an oid, and its ``Missed``
 
 _NAMES = Struct("<QQ")
 Pieces = tuple[tuple[int, Buffer], ...]  # (offset, bytes) within one shard
@@ -94,6 +96,13 @@ def unpack_nodes(data: Buffer, at: int, count: int) -> tuple[NodeId, ...]:
     )
 
 
+class Missed(NamedTuple):
+    """The decision that an interrupted change stays, made while one of its nodes was absent. That node may lack it."""
+
+    number: int
+    epoch: int  # of the decision
+
+
 class CodedChange(NamedTuple):
     """A change of one erasure-coded shard: its undo record, the primary's low-water mark, and the new bytes."""
 
@@ -137,6 +146,7 @@ class UndoMemory:
         self.records: dict[int, Record] = {}  # by oid, in the order in which they were added
         self.marks: dict[int, int] = {}  # upper half of a number -> every smaller count is complete
         self.kept: dict[int, int] = {}  # oid -> the last change that was decided to stay
+        self.missed: dict[int, Missed] = {}  # by oid, until an epoch is clean
         self.freed: list[tuple[ShardKey, int]] | None = None
         """If a caller sets a list, it gets the old contents of dropped records, which the store may release."""
         self._exchanges: dict[int, None] = {}  # objects whose records are of whole contents
@@ -201,10 +211,19 @@ class UndoMemory:
             if self.is_obsolete(self.records[oid]):
                 self.drop(oid)
 
-    def keep(self, oid: int, number: int) -> None:
-        """Records the decision that the change stays, and drops the object's undo record."""
+    def keep(self, oid: int, number: int, missed_in: int = 0) -> None:
+        """Records the decision that the change stays, and drops the object's undo record.
+
+        :param missed_in: the epoch of the decision if it is ``Missed``, and otherwise 0.
+        """
         self.drop(oid)
         self._remember(oid, number)
+        if missed_in:
+            self.missed[oid] = Missed(number, missed_in)
+
+    def forget_missed(self, clean_epoch: int) -> None:
+        """Drops the decisions up to a clean epoch, because no rebuild uses the shards from before it."""
+        self.missed = {oid: missed for oid, missed in self.missed.items() if missed.epoch > clean_epoch}
 
     def _remember(self, oid: int, number: int) -> None:
         self.kept.pop(oid, None)
@@ -214,7 +233,7 @@ class UndoMemory:
 
     def complete(self, oid: int, number: int) -> bool:
         """Whether the change is known to be complete, or was decided to stay."""
-        if self.kept.get(oid) == number:
+        if self.kept.get(oid) == number or (oid in self.missed and self.missed[oid].number == number):
             return True
         mark = self.marks.get(number >> 32)
         return mark is not None and 0 < ((mark - number) & COUNT_MASK) < 0x80000000
@@ -240,13 +259,18 @@ class UndoMemory:
             self.drop(entry.oid)
         elif entry.kind is JournalKind.COMPLETE:
             marks, kept = _COUNTS.unpack_from(entry.data)
-            pairs = list(_PAIR.iter_unpack(entry.data[_COUNTS.size : _COUNTS.size + (marks + kept) * _PAIR.size]))
+            end = _COUNTS.size + (marks + kept) * _PAIR.size
+            pairs = list(_PAIR.iter_unpack(entry.data[_COUNTS.size : end]))
             for primary, low_water in pairs[:marks]:
                 self.mark(primary, low_water)
             # Only a snapshot has both kinds. Its decisions may be older than the records that the previous file has,
             # and a crash may have cut off the entries that repeat those.
             for oid, number in pairs[marks:]:
                 (self._remember if marks else self.keep)(oid, number)
+            if len(entry.data) > end:
+                (count,), end = _COUNT.unpack_from(entry.data, end), end + _COUNT.size
+                for oid, number, epoch in _MISSED.iter_unpack(entry.data[end : end + count * _MISSED.size]):
+                    self.missed[oid] = Missed(number, epoch)
 
     def snapshot(self, without: Container[int] = ()) -> Iterator[tuple[JournalKind, ShardKey, bytes]]:
         """Yields entries that restore this state. Drops the records of complete changes first.
@@ -257,7 +281,7 @@ class UndoMemory:
             if self.is_obsolete(record):
                 self.drop(record.key.oid)
         if self.marks or self.kept:
-            yield JournalKind.COMPLETE, ShardKey(0), pack_known(self.marks, self.kept)
+            yield JournalKind.COMPLETE, ShardKey(0), pack_known(self.marks, self.kept, self.missed)
         for record in self.records.values():
             if record.key.oid not in without:
                 yield JournalKind.UNDO, record.key, record.pack(self.marks.get(record.number >> 32, 0))
@@ -266,12 +290,14 @@ class UndoMemory:
         """An independent copy of this state."""
         made = UndoMemory()
         made.records, made.marks, made.kept = dict(self.records), dict(self.marks), dict(self.kept)
-        made._bytes, made._exchanges = self._bytes, dict(self._exchanges)
+        made.missed, made._bytes, made._exchanges = dict(self.missed), self._bytes, dict(self._exchanges)
         return made
 
 
-def pack_known(marks: dict[int, int], kept: dict[int, int]) -> bytes:
+def pack_known(marks: dict[int, int], kept: dict[int, int], missed: Mapping[int, Missed] | None = None) -> bytes:
     """The data of an entry with low-water marks and decisions."""
-    return _COUNTS.pack(len(marks), len(kept)) + b"".join(
-        _PAIR.pack(*pair) for pairs in (marks, kept) for pair in pairs.items()
-    )
+    parts = [_COUNTS.pack(len(marks), len(kept))]
+    parts += (_PAIR.pack(*pair) for pairs in (marks, kept) for pair in pairs.items())
+    if missed:
+        parts += _COUNT.pack(len(missed)), *(_MISSED.pack(oid, *one) for oid, one in missed.items())
+    return b"".join(parts)

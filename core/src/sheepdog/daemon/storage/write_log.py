@@ -259,10 +259,14 @@ class CodedLog:
         self._journal.meet_primary(primary, low_water)
         self._journal.commit()
 
-    def keep_change(self, oid: int, number: int) -> None:
-        """Records durably that this change will not be rolled back."""
-        self._journal.keep_change(oid, number)
+    def keep_change(self, oid: int, number: int, missed_in: int = 0) -> None:
+        """Records durably that this change will not be rolled back, as in ``UndoMemory.keep``."""
+        self._journal.keep_change(oid, number, missed_in)
         self._journal.commit()
+
+    def forget_missed(self, clean_epoch: int) -> None:
+        """As ``UndoMemory.forget_missed``."""
+        self._journal.forget_missed(clean_epoch)
 
     def doubt_change(self, record: Record) -> None:
         """Records durably that a rollback of the shard has begun."""

@@ -20,6 +20,7 @@ from sheepdog.daemon.recovery.offline.choice import Choice, Held
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.undo_memory import Record
 from sheepdog.model.node import NodeId
+from sheepdog.wire.peer_messages import UndoDecision
 
 
 class Stripe(NamedTuple):
@@ -44,9 +45,10 @@ class _Directories:
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         done(0, state_in(self._sources[node].node.undo, oid, number))
 
-    def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
+    def tell(self, node: NodeId, decision: UndoDecision, done: Callable[[int], None]) -> None:
         source = self._sources[node]
-        self.decided[source] = decision_for(source.node.undo.records.get(oid), number, stays)
+        record = source.node.undo.records.get(decision.oid)
+        self.decided[source] = decision_for(record, decision.sequence, decision.stays)
         done(0)
 
 
