@@ -462,7 +462,7 @@ class UndoDecision(Message):
     oid: int
     sequence: int
     stays: bool
-    missed_in: int = 0  # the epoch in which it was decided to stay, if a node that may lack it was absent then
+    missed_in: int = 0  # the epoch of the decision, if one of the change's nodes was absent then
 
     def header(self, epoch: int, id_: int) -> bytes:
         return _header(

@@ -118,8 +118,8 @@ async def test_returning_node_repeats_a_rollback(monkeypatch):
         assert bytes(await made.sheep[1].objects.read(oid, 0, len(OLD))) == OLD
 
 
-async def keep_without_a_node(made, *reached):
-    """A write reaches those shards, and is kept without the first node. Nothing is rebuilt before that returns."""
+async def resolve_without_a_node(made, *reached):
+    """A write reaches those shards, and is resolved without the first node. Nothing is rebuilt before that returns."""
     oid = made.object_on(0, 1, 2, copies=3)
     await made.sheep[0].objects.create(oid, 0, OLD)
     await made.sheep[0].objects.write(oid, 0, OLD)
@@ -136,7 +136,7 @@ async def keep_without_a_node(made, *reached):
 async def test_returning_node_lacks_a_kept_write():
     """Its shard and a new one would decode to garbage, so the object waits for the third node."""
     async with two_one(3) as made:
-        oid = await keep_without_a_node(made, 1, 2)
+        oid = await resolve_without_a_node(made, 1, 2)
 
         with pytest.raises(SheepdogError):
             await made.sheep[2].objects.read(oid, 0, len(NEW))
@@ -147,12 +147,13 @@ async def test_returning_node_lacks_a_kept_write():
         assert not any(one.gateway.striped.undo.memory.missed for one in made.sheep)
 
 
-async def test_returning_node_has_a_kept_write():
-    """Its undo record shows that, so its shard is used."""
+@pytest.mark.parametrize(("reached", "content"), [((0, 1, 2), NEW), ((0, 1), OLD)], ids=["kept", "rolled back"])
+async def test_returning_node_has_a_resolved_write(reached, content):
+    """Its undo record shows that, so its shard is used, after a rollback if the others have made one."""
     async with two_one(3) as made:
-        oid = await keep_without_a_node(made, 0, 1, 2)
+        oid = await resolve_without_a_node(made, *reached)
 
-        assert bytes(await made.sheep[2].objects.read(oid, 0, len(NEW))) == NEW
+        assert bytes(await made.sheep[2].objects.read(oid, 0, len(NEW))) == content
 
 
 async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):

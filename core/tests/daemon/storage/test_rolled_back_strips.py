@@ -9,6 +9,7 @@ import pytest
 
 from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
+from sheepdog.daemon.storage.undo_memory import UndoMemory
 from sheepdog.errors import StoreFull
 from sheepdog_store_packs import sheepdog_object_store as packs
 from sheepdog_store_plain import sheepdog_object_store as plain
@@ -84,17 +85,23 @@ def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, j
 
 
 @pytest.mark.parametrize("journal", [False, True])
-def test_decision_without_a_node_outlasts_restarts(tmp_path, make_store, whole, journal):
+@pytest.mark.parametrize("kept", [PRIMARY | 1, 0], ids=["kept", "rolled back"])
+def test_decision_without_a_node_outlasts_restarts(tmp_path, make_store, whole, journal, kept):
     """A crash and a clean stop keep it. After a clean epoch, the next stop removes the log."""
     sheep = changed(tmp_path, make_store, whole, journal=journal)
-    sheep.store.log.keep_change(KEY.oid, PRIMARY | 1, 4)
+    shards = SimpleNamespace(store=sheep.store, durable=True, submit=lambda work, done: done(0, work()))
+    shards.run = lambda _, work, done, **__: shards.submit(work, done)
+    undo = ShardUndo(SimpleNamespace(observe=id), None, None, shards)
+    undo.memory = UndoMemory()
+    undo.decide(KEY.oid, PRIMARY | 1, bool(kept), lambda *_: None, 4)
     sheep.crash()
     sheep.files.close()
     for _ in range(2):
         Sheep(tmp_path, make_store, journal=journal).end()
 
     sheep = Sheep(tmp_path, make_store, journal=journal)
-    assert sheep.store.log.undo_left.missed == {KEY.oid: (PRIMARY | 1, 4)}
+    left = sheep.store.log.undo_left
+    assert left.missed == {KEY.oid: (kept, 4)} and PRIMARY >> 32 in left.marks
     sheep.store.log.forget_missed(4)
     sheep.end()
     assert not left_journal(str(tmp_path), SMALL_WRITES) and not left_journal(str(tmp_path), JOURNAL)

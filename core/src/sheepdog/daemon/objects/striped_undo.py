@@ -294,8 +294,19 @@ class ShardUndo:
         return state_in(self.memory, oid, asked).pack()
 
     def decide(self, oid: int, number: int, stays: bool, done: Done, missed_in: int = 0) -> None:
-        """Keeps or rolls back the change on this node. A record of any other change of the object is kept."""
+        """Keeps or rolls back the change on this node. A record of any other change of the object is kept.
+
+        :param missed_in: as in ``UndoDecision``.
+        """
         shards = self._shards
+        if missed_in and not stays:
+            self.memory.rolled_back(oid, missed_in)
+            if shards is not None and (log := shards.store.log) is not None:
+                both = collect(2, lambda result: done(result, None))
+                shards.submit(partial(log.rolled_back, oid, missed_in), lambda result, _: both(result))
+                self.decide(oid, number, stays, lambda result, _: both(result))
+                return
+            missed_in = 0
         record = self.memory.records.get(oid)
         number, stays = decision_for(record, number, stays)
         if stays:
@@ -371,7 +382,8 @@ class ShardUndo:
 
         :raises TransportError: a member does not answer.
         """
-        decisions = [state.missed for state in (await self._states(oid, 0)).values() if state.missed]
+        states = (await self._states(oid, 0)).values()
+        decisions = [state.missed for state in states if state.missed and state.missed.number]
         if not decisions:
             return 0, set()
         number, epoch = max(decisions, key=lambda missed: missed.epoch)

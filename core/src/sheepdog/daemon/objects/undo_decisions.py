@@ -170,14 +170,14 @@ class Resolve:
             # A node that has returned without the change must not take it for one that it has.
             behind = {node for node in last.replica_nodes if node in states and not states[node].shows(last.number)}
             self._tell(last.number, True, min(earlier), behind)
-        elif lacking or complete or states.keys() >= set(last.replica_nodes):
-            self._tell(last.number, not lacking or complete)
+        elif complete:
+            self._tell(last.number, True)
         else:
-            self._tell(last.number, True, self._epoch)
+            self._tell(last.number, not lacking, 0 if states.keys() >= set(last.replica_nodes) else self._epoch)
 
     def _tell(self, number: int, stays: bool, missed_in: int = 0, behind: Container[NodeId] = ()) -> None:
         """:param behind: nodes that only drop their records."""
-        nodes = [node for node, state in sorted(self._states.items()) if state.number or stays]
+        nodes = [node for node, state in sorted(self._states.items()) if state.number or stays or missed_in]
         self._left = len(nodes) + 1
 
         def told(result: int) -> None:

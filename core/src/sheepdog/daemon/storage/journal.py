@@ -251,6 +251,12 @@ class Journal:
             missed = {oid: self._undo.missed[oid]} if missed_in else None
             self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({}, {oid: number}, missed))
 
+    def rolled_back(self, oid: int, missed_in: int) -> None:
+        """Logs a rollback that a node has missed, as in ``UndoMemory.rolled_back``."""
+        with self._lock:
+            missed = {oid: self._undo.rolled_back(oid, missed_in)}
+            self.add(JournalKind.COMPLETE, ShardKey(0), pack_known({}, {}, missed))
+
     def forget_missed(self, clean_epoch: int) -> None:
         """As ``UndoMemory.forget_missed``. It logs nothing, because a decision that a replay restores is harmless."""
         with self._lock:

@@ -311,6 +311,10 @@ class UndoLog(CodedLog):
         if self._log.get() is not None:
             super().keep_change(oid, number, missed_in)
 
+    def rolled_back(self, oid: int, missed_in: int) -> None:
+        if self._log.made is not None:
+            super().rolled_back(oid, missed_in)
+
     def forget_missed(self, clean_epoch: int) -> None:
         if self._log.made is not None:
             super().forget_missed(clean_epoch)

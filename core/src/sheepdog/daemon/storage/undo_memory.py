@@ -97,9 +97,13 @@ def unpack_nodes(data: Buffer, at: int, count: int) -> tuple[NodeId, ...]:
 
 
 class Missed(NamedTuple):
-    """The decision that an interrupted change stays, made while one of its nodes was absent. That node may lack it."""
+    """A decision on an interrupted change, made while one of its nodes was absent.
 
-    number: int
+    If the change stays, that node may lack it. If it was rolled back, that node may have it, and only the marks of the
+    others show that it must roll back too. So the journal outlasts a clean stop while it has such a decision.
+    """
+
+    number: int  # of the change that stays; 0 after a rollback
     epoch: int  # of the decision
 
 
@@ -221,6 +225,12 @@ class UndoMemory:
         if missed_in:
             self.missed[oid] = Missed(number, missed_in)
 
+    def rolled_back(self, oid: int, missed_in: int) -> Missed:
+        """Records a rollback that a node has missed, and returns the object's decision. A kept change has priority."""
+        if not (oid in self.missed and self.missed[oid].number):
+            self.missed[oid] = Missed(0, missed_in)
+        return self.missed[oid]
+
     def forget_missed(self, clean_epoch: int) -> None:
         """Drops the decisions up to a clean epoch, because no rebuild uses the shards from before it."""
         self.missed = {oid: missed for oid, missed in self.missed.items() if missed.epoch > clean_epoch}
@@ -280,7 +290,7 @@ class UndoMemory:
         for record in list(self.records.values()):
             if self.is_obsolete(record):
                 self.drop(record.key.oid)
-        if self.marks or self.kept:
+        if self.marks or self.kept or self.missed:
             yield JournalKind.COMPLETE, ShardKey(0), pack_known(self.marks, self.kept, self.missed)
         for record in self.records.values():
             if record.key.oid not in without:

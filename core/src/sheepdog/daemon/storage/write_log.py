@@ -264,6 +264,11 @@ class CodedLog:
         self._journal.keep_change(oid, number, missed_in)
         self._journal.commit()
 
+    def rolled_back(self, oid: int, missed_in: int) -> None:
+        """Records durably a rollback that a node has missed, as in ``UndoMemory.rolled_back``."""
+        self._journal.rolled_back(oid, missed_in)
+        self._journal.commit()
+
     def forget_missed(self, clean_epoch: int) -> None:
         """As ``UndoMemory.forget_missed``."""
         self._journal.forget_missed(clean_epoch)
