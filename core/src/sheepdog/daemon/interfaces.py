@@ -62,7 +62,7 @@ class Gateway(Protocol):
     async def drain(self, vid: int) -> int:
         """Waits for the writes to data objects of ``vid`` that are now in flight through this sheep.
 
-        Returns a result code. After an error, a write may still be applied.
+        Returns a result code. After an error, a write may still be applied or rolled back.
         """
 
     async def fence(self, vid: int) -> None:

@@ -182,8 +182,8 @@ class FakeCluster:
     def has_fenced(self, client, oid):
         return True
 
-    async def drain(self, vid):
-        return 0  # a creation is never repeated here
+    async def await_changes(self, vid):
+        pass  # a creation is never repeated here
 
     def submit_flush(self, vid, done, client=None):
         def action():

@@ -30,7 +30,7 @@ from sheepdog.daemon.requests.client import LATE_S, Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
@@ -44,6 +44,8 @@ from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import RefRequest
 from sheepdog.wire.peer_messages import ForwardedChange
 from sheepdog.wire.results import Result
+
+RESOLVED_AT_ONCE = 16  # objects, before a snapshot
 
 
 class Gateway:
@@ -79,6 +81,7 @@ class Gateway:
         self._object_fences = ObjectFences(self.parked, placer, primary, fences)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
+        self.interrupted: set[int] = set()  # erasure-coded objects with a failed change that some shards may have
         self.unanswered: set[int] = set()  # inodes with a change that was given up, and that its primary may still make
         self._batcher = batcher
         self._batch: list[_Submitted] = []
@@ -345,19 +348,36 @@ class Gateway:
 
     # ---- waiting
 
-    async def drain(self, vid: int) -> int:
-        """Waits for the changes of the volume's objects that are now in flight through this gateway.
-
-        Returns an error if a change of the block map may still be applied. The next call then repeats the fence.
-        """
+    async def await_changes(self, vid: int) -> None:
+        """Waits for the changes of the volume's objects that are now in flight through this gateway."""
         if oids := {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}:
             drain = _Drain(oids)
             self.drains.append(drain)
             await drain.event.wait()
+
+    async def drain(self, vid: int) -> int:
+        """As ``await_changes``, and makes sure that the changes which have failed alter nothing later.
+
+        Returns an error if one may still be applied or rolled back. The next call then tries again.
+        """
+        await self.await_changes(vid)
         if (inode := inode_oid(vid)) in self.unanswered:
             if result := await result_of(self._batcher, partial(self.submit_fence, inode)):
                 return result
             self.unanswered.discard(inode)
+        marked = self.primary.divergent.oids.keys() - self.primary.divergent.hopeless
+        oids = sorted(oid for oid in marked | self.interrupted if vid_of(oid) == vid)
+        results = await each({oid: partial(self._resolve, oid) for oid in oids}, at_once=RESOLVED_AT_ONCE)
+        return max(results.values(), default=0)
+
+    async def _resolve(self, oid: int) -> int:
+        """Has the primary keep or roll back an interrupted erasure-coded change, which direct reads would see."""
+        placement = self.placer.placement(oid)
+        if not placement.identical:
+            result = await result_of(self._batcher, partial(self.striped.read_computed, oid, 0, 1, placement))
+            if result in RETRYABLE:
+                return result
+        self.interrupted.discard(oid)
         return 0
 
     async def fence(self, vid: int) -> None:
@@ -409,6 +429,7 @@ class _Submitted(Operation):
     source = 0
     fresh = False  # a creation of data and zeros, which no map names yet
     length = 0
+    interrupted = False  # an attempt on an erasure-coded object has ended with an unknown outcome
     cacheable = cached = False  # the client allows it; the present attempt does it
     view: View | None = None  # under which the present attempt is cached
     condition: Callable[[], bool] | None = None  # for another attempt
@@ -474,6 +495,7 @@ class _Submitted(Operation):
                 self.oid, 0, 1, self.placement, lambda *_: self.ended(epoch, result, None)
             )
         elif result != MOVED:
+            self.interrupted |= result in RETRYABLE and not self.placement.identical
             self.ended(self.epoch, result, None)
         elif self.may_continue():
             self.start()
@@ -516,6 +538,8 @@ class _Submitted(Operation):
             gateway.in_flight[oid] = count - 1
         if result in (Result.NETWORK_ERROR, Result.EIO) and oid & INODE_BIT:  # EIO: also when the retries ran out
             gateway.unanswered.add(oid)
+        if result and self.interrupted:
+            gateway.interrupted.add(oid)
         if gateway.drains:
             for drain in gateway.drains:
                 if drain not in self.earlier_drains:

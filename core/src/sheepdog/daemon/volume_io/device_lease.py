@@ -106,7 +106,7 @@ class DeviceLease:
             self._releasing = True
             device.exact = 0  # new requests ask for the lease again, and queue behind the other gateways
             await self._writes.drain()
-            await device.io.drain(device.vid)  # writes in flight rely on the map, which the next lessee may change
+            await device.io.await_changes(device.vid)  # they rely on the map, which the next lessee may change
             await device.control.release_map_lease(device.vid)
         finally:
             self._release_wanted = self._releasing = False

@@ -97,7 +97,7 @@ class ObjectIO(Protocol):
     def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
         """Makes every acknowledged write to the volume durable on all replica nodes."""
 
-    async def drain(self, vid: int) -> int:
+    async def await_changes(self, vid: int) -> None:
         """Waits for the changes of the volume's objects that are now in flight through this sheep."""
 
 
