@@ -202,7 +202,8 @@ class Primary:
             cache = self.cache if write.cached and self.cache is not None and self.cache.accepts(oid) else None
             if result is None:
                 self._send(at_once=overlapped)
-                (cache or shards).write(key, offset, data, fan.stored)
+                stored = fan.stored if placement.links else partial(self._stored_alone, oid, fan)
+                (cache or shards).write(key, offset, data, stored)
                 continue
             placement.writes_well = True
             if cache is not None:
@@ -242,6 +243,13 @@ class Primary:
                 lambda outcome: fan.unsent(outcome) if outcome else self.write((again,), queued=True, fetched=True),
             )
 
+    def _stored_alone(self, oid: int, fan: FanOut, result: int, _: object) -> None:
+        """Handles the store's result for an object's only replica. If that is missing, no resync would fetch it."""
+        if result == Result.NO_OBJ and self.recovery.may_find(oid):
+            self.recovery.fetch(oid, REPLICA, lambda outcome: fan.unsent(outcome or Result.NETWORK_ERROR))
+        else:
+            fan.stored(result)
+
     def write_now(
         self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done, *, cached: bool = False
     ) -> None:
@@ -253,7 +261,8 @@ class Primary:
         if fan := self.fan_out(oid, placement, done):
             message = ReplicaDiscard(oid, offset, length, placement.copies, fan.sequence, self.divergent.low_water)
             self._peers.broadcast(placement.links, self._state.epoch, ((message, fan.answered),))
-            self.shards.discard(placement.replica, offset, length, fan.stored)
+            stored = fan.stored if placement.links else partial(self._stored_alone, oid, fan)
+            self.shards.discard(placement.replica, offset, length, stored)
 
     def create_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """Creates the object from ``data`` and zeros, as part of an exclusive change. It replaces an existing one."""
