@@ -81,11 +81,16 @@ class Faults:
 
     def outage(self, host):
         """Sometimes one host returns so late that the others may continue without it."""
-        hosts = list(self.world.hosts)
+        hosts = []
+
+        def cut():
+            hosts.extend(self.world.hosts)  # another host may have joined while the fault waited for its moment
+            self._cut(*hosts)
+
         late = self.random.random() < 0.2 and limits.may_expose(self.world, {host.name}, damage=False)
         if late:
             self.world.exposed.add(host.name)
-        self._strike(host, "power cut on all hosts", lambda: self._cut(*hosts))
+        self._strike(host, "power cut on all hosts", cut)
         for one in sorted(self.random.sample(hosts, len(hosts)), key=lambda one: late and one is host):
             sleep(RESUME_AFTER_S + 10 if late and one is host else self.random.choice((0, 0.1, 1)))
             self.world.note(f"{one.name} has power")
