@@ -84,6 +84,18 @@ async def test_voter_without_its_log(voters, lost):
 
 
 @pytest.mark.anyio
+async def test_power_loss_spares_the_file_latest(options, monkeypatch):
+    """Without it, the voter would count as one that has lost its log. The later writes of the file need no flush."""
+    flushed, fsync = [], os.fsync
+    monkeypatch.setattr(os, "fsync", lambda file: (flushed.append(os.readlink(f"/proc/self/fd/{file}")), fsync(file)))
+
+    await serve_together(options)
+
+    assert flushed.count(latest := f"{options.directory}/latest") == 1
+    assert flushed[flushed.index(latest) + 1] == options.directory
+
+
+@pytest.mark.anyio
 async def test_late_and_missing_records(options):
     """A repeated entry does not lower a record, a forced start does, and the join of an older release drops it."""
     async with RaftDriver(options).join(kit_node(0), b"") as session:

@@ -44,7 +44,7 @@ from typing import Any, NamedTuple, overload
 
 import cbor2
 
-from sheepdog.api import is_inaccessible
+from sheepdog.api import is_inaccessible, sync_directory
 from sheepdog_cluster_raft.files import VoterFiles, overwrite, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
@@ -489,11 +489,13 @@ class Latest(NamedTuple):
     voters: Voters
     end: tuple[int, int]
 
-    def write(self, directory: str, address: str) -> None:
-        """Writes the file without a flush. A failure only leaves the record older or missing."""
+    def write(self, directory: str, address: str, *, flush: bool = False) -> None:
+        """Writes the file. A failure, or a power loss without ``flush``, only leaves the record older or missing."""
         header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
         with suppress(OSError):
-            overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=False)
+            overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=flush)
+            if flush:
+                sync_directory(Path(directory))
 
     @staticmethod
     def is_stored(directory: Path) -> bool:

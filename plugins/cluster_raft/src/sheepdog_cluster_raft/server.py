@@ -161,8 +161,9 @@ class Server:
         committed, known = log.lists.at(log.raftCommitIndex), log.lists.known
         latest = Latest(known if known is not None and known.index > committed.index else committed, log.end)
         if latest != self._noted:
+            # The first write is durable, because a voter without the file counts as one that has lost its log.
+            latest.write(self._options.directory, log.address, flush=self._noted is None)
             self._noted = latest
-            latest.write(self._options.directory, log.address)
 
     def _note_connections(self, log: ReplicatedLog) -> None:
         if (now_s := time.monotonic()) - self._polled_s >= POLL_S:
