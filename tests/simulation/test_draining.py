@@ -59,7 +59,6 @@ def test_drain_and_remove(monkeypatch, kind, weights):
         with pytest.raises(Refused, match="cannot remove itself"):
             await site.command("remove", 0, via=0)
         assert (await site.command("remove", 0, via=1)).removed
-        await simulation.until(lambda: len(site.nodes[1].sheep.state.members) == 4, "the sheep to stop")
         await site.down(0)
         assert (await site.command("remove", 0)).removed
         assert [site.stored(number) for number in range(5)] == drained
@@ -69,6 +68,35 @@ def test_drain_and_remove(monkeypatch, kind, weights):
         await site.check()
 
     run(scenario, mode=VnodeMode.DISK if weights == "by disk" else VnodeMode.NODE, **options)
+
+
+def test_outage_right_after_a_removal(monkeypatch):
+    """The operator switches the host off as soon as the command returns. The others do not wait for it."""
+    survive_ends(monkeypatch)
+    vote(monkeypatch, 0, 1, 2)
+
+    async def scenario(simulation):
+        site = await Site(simulation).build()
+        await drain(site, 0)
+        leaving = site.nodes[0].sheep
+        stop = leaving.stop
+
+        async def stop_slowly(*why):
+            await trio.sleep(1)
+            stop(*why)
+
+        monkeypatch.setattr(leaving, "stop", lambda *why: leaving.spawn(stop_slowly, *why))
+        removed = await site.command("remove", 0, via=1)
+        async with trio.open_nursery() as nursery:
+            for number in range(5):
+                nursery.start_soon(simulation.kill, number)
+        for number in range(1, 5):
+            await simulation.restart(number)
+        await simulation.until(lambda: all(node.sheep.state.serving for node in simulation.running()), "the start")
+        assert removed.removed and not removed.present
+        await site.check()
+
+    run(scenario)
 
 
 def fix_vnodes(monkeypatch):

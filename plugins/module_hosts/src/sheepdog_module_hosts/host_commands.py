@@ -104,6 +104,7 @@ class HostCommands:
         async with self._context.lock():
             nodes = await self._named(command.host)
             given_up = await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)
+        await self._removal.await_departure(nodes)
         await self._context.barrier()
         return await self._answer(nodes, given_up)
 

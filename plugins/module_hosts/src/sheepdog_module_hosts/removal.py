@@ -9,11 +9,16 @@ import logging
 from collections import Counter
 from collections.abc import Collection
 
+import anyio
+
 from sheepdog.api import InvalidParameters, Node, NodeId, plural
 from sheepdog.modules import Change, ModuleContext, Survey, host_rules, node_names, subjects, unsafe
 from sheepdog_module_hosts.tables import HostTables
 
 logger = logging.getLogger(__name__)
+
+LEAVE_S = 20.0  # a node that hangs instead of stopping is dropped within this time
+POLL_S = 0.05
 
 
 class HostRemoval:
@@ -61,6 +66,13 @@ class HostRemoval:
         await self._settings.change(self._changes(nodes))
         logger.info("%s was removed from the cluster", node_names(nodes))
         return given_up
+
+    async def await_departure(self, nodes: Collection[Node]) -> None:
+        """Waits for an epoch without the removed nodes. Until then, a start after an outage would wait for them."""
+        gone = {node.id for node in nodes}
+        with anyio.move_on_after(LEAVE_S):
+            while any(node.id in gone for node in self._state.ring.nodes):
+                await anyio.sleep(POLL_S)
 
     async def _check_drained(
         self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool
