@@ -26,6 +26,7 @@ def barrier_with(*, flush=(), fence=()):
     gateway = Gateway(state, *[Mock()] * 7, Batcher(), Mock(), Mock())
     gateway.flushes.flush = lambda vid, done, report: done(next(flushes), None)
     gateway.submit_fence = lambda oid, done: done(next(fences))
+    gateway.primary.divergent = Mock(oids={}, hopeless=set())
     gateway.unanswered.add(inode_oid(VID))
     membership = Mock(other_members=list, metadata=AsyncMock(), reached=AsyncMock())
     return Barrier(membership, Mock(), gateway, Mock(monotonic=trio.current_time))
