@@ -122,12 +122,12 @@ async def _run_sheep(
         config = replace(config, disks=found.paths)
     storedir.reserve.hold_inodes()
     storedir.prepare()
+    identity = node_id(config, driver)
+    disk_config = storedir.read_config(upgrade=config.upgrade)
+    _check_start(config, storedir, disk_config, identity)  # first: in the wrong vnode mode, all epochs look lost
     if check_history(storedir, found.host, accepted=found.accepted):
         directories.disk_lost = directories.disk_outdated = True
     notes = FileNotes(config.base, storedir.reserve)
-    identity = node_id(config, driver)
-    disk_config = storedir.read_config(upgrade=config.upgrade)
-    _check_start(config, storedir, disk_config, identity)
     fixed = config.store or storedir.read_node_config()
     store_names = sorted({row.name for row in plugins.list_plugins(["store"])}, reverse=True)
     store_name = fixed or (disk_config.default_store if disk_config is not None else "") or "plain"
