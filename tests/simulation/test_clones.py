@@ -9,6 +9,7 @@ from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.volume_io import object_requests
 from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
 from sheepdog.errors import SheepdogError
+from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_data, vid_of
 from sheepdog.model.inode import map_offset
 from sheepdog.model.overlays import LEVEL_SHIFT, is_overlay, is_overlay_of
@@ -405,7 +406,7 @@ def move_from_the_template(monkeypatch):
     submit = object_requests.Write._submit_create
 
     def wrong(self, made, begin, data, source):
-        submit(self, made, begin, data, self.device.header.parent_vdi_id if not data and source else source)
+        submit(self, made, begin, data, vdi_hash(b"template") if is_overlay_of(self.vid, source) else source)
 
     monkeypatch.setattr(object_requests.Write, "_submit_create", wrong)
 
