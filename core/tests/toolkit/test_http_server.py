@@ -115,6 +115,34 @@ async def test_bodies_do_not_count():
         assert b" 200 " in await answer(stream)
 
 
+@pytest.mark.parametrize("hosts", [[], [b"example"]])
+async def test_the_host_is_optional(hosts):
+    """A request without a host is served, and the application sees the headers that the client has sent."""
+    seen = []
+
+    async def application(scope, receive, send):
+        seen.extend(scope["headers"])
+        await Application()(scope, receive, send)
+
+    async with serving(application) as (address, _), await connect(address) as stream:
+        await stream.send(b"GET / HTTP/1.1\r\nA: b\r\n%s\r\n" % b"".join(b"Host: %s\r\n" % one for one in hosts))
+
+        assert b" 200 " in await answer(stream)
+    assert seen == [(b"a", b"b"), *((b"host", one) for one in hosts)]
+
+
+@pytest.mark.parametrize("hosts", [[], [b""], [b"one"], [b"one", b"two"]])
+async def test_fastcgi_with_any_hosts(hosts):
+    """A web server may pass no host, an empty one, or its own beside that of the client."""
+    pairs = [(b"REQUEST_METHOD", b"GET"), (b"DOCUMENT_URI", b"/"), *((b"HTTP_HOST", one) for one in hosts)]
+    params = b"".join(bytes([len(name), len(value)]) + name + value for name, value in pairs)
+    records = [(1, b"\0\1" + bytes(6)), (4, params), (4, b""), (5, b"")]
+    async with serving(fastcgi=True) as (address, _), await connect(address) as stream:
+        await stream.send(b"".join(bytes([1, kind, 0, 1, 0, len(data), 0, 0]) + data for kind, data in records))
+
+        assert b"Status: 200 " in await stream.receive()
+
+
 async def test_slow_clients(monkeypatch):
     """A client that is silent, stops in the middle, or does not read loses its connection; one that waits does not."""
     monkeypatch.setattr(http_server, "SWEEP_S", 0.01)

@@ -97,6 +97,9 @@ class FastCgi:
         target += b"?" + query if query else b""
         headers = [(name[5:].lower().replace(b"_", b"-"), value) for name, value in pairs if name.startswith(b"HTTP_")]
         headers = [(name, value) for name, value in headers if value and name not in _HOP_BY_HOP]
+        hosts = [header for header in headers if header[0] == b"host"]
+        for repeated in hosts[1:]:  # a web server may add a host to that of the client, and HTTP allows only one
+            headers.remove(repeated)
         given = {name for name, _ in headers}
         headers += [(name, params[key]) for key, name in _AS_HEADERS.items() if params.get(key) and name not in given]
         if b"QUERY_STRING" not in params and b"REQUEST_URI" not in params:

@@ -226,7 +226,7 @@ class _Protocol(HttpToolsProtocol):
         cycle: Any = self.cycle  # Any: as in ``busy``
         return cycle is not None and cycle.response_complete and not self.receiving
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: Any) -> None:  # Any: the kinds of buffers differ between releases of uvicorn
         # The parser collects a header until it ends, so the callbacks alone would never see an endless one.
         self._unreported_bytes += len(data)
         super().data_received(data)
@@ -255,7 +255,14 @@ class _Protocol(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         self._unreported_bytes = 0
+        if any(name == b"host" for name, _ in self.headers):
+            super().on_headers_complete()
+            return
+        # uvicorn refuses HTTP/1.1 without a host, which simple clients and FastCGI send. The application starts later,
+        # and sees only the headers of the client.
+        self.headers.append((b"host", b""))
         super().on_headers_complete()
+        self.headers.pop()
 
     def on_body(self, body: bytes) -> None:
         self._unreported_bytes = 0
