@@ -19,7 +19,7 @@ from fnmatch import fnmatch
 from tools import venv
 
 PASSED = ".ci/passed"
-TOUCHING_ALL = ("tools/venv.py",)
+TOUCHING_ALL = ("tools/venv.py", venv.LOCK.name)
 
 
 def environments(text: str) -> dict[str, Mapping[str, str]]:

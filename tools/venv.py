@@ -1,7 +1,8 @@
 """Finds the packages of this checkout and installs them, for ``./demo`` and for tox. It needs only Python.
 
 The packages are installed in place (``-e``), so an environment follows the sources. A stamp in the environment records
-the ``pyproject.toml`` files and the C sources that were installed; nothing is installed again until one changes.
+the ``pyproject.toml`` files, the C sources and the lock that were installed; nothing is installed again until one
+changes. ``SHEEPDOG_LOCK`` names another lock, or /dev/null for none.
 uv does the work where pip can install it, because it takes seconds instead of a minute.
 
 ``python -m tools.venv [--core] [--lowest]`` installs into the running environment, which is how tox.ini uses it.
@@ -23,6 +24,7 @@ from pathlib import Path
 CHECKOUT = Path(__file__).resolve().parent.parent
 VENV = CHECKOUT / ".venv"
 VENV_TOX = CHECKOUT / ".tox" / "runner"
+LOCK = CHECKOUT / "constraints.txt"
 PYTHON_MIN = (3, 11)
 STANDARD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 UV_ENVIRONMENT = {"UV_NATIVE_TLS": "1", "UV_SYSTEM_CERTS": "1"}  # the system's certificates, by old and new name
@@ -57,6 +59,18 @@ def packages() -> list[Path]:
     ]
 
 
+def pip_environment() -> dict[str, str]:
+    """The variables with which pip follows the lock, also for build systems. A URL survives spaces in the path."""
+    return dict.fromkeys(("PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT"), _lock().as_uri())
+
+
+def ensure_uv() -> Path:
+    """Returns a Python that has uv, if pip can install it."""
+    python = _make(VENV_TOX)
+    _add_uv(python)
+    return python
+
+
 def ensure_demo() -> Path:
     """``.venv`` has the packages of the checkout; returns its Python."""
     python = _make(VENV)
@@ -80,6 +94,10 @@ def tox(*words: str) -> int:
     return subprocess.run([python, "-m", "tox", *words], cwd=CHECKOUT, env=environment, check=False).returncode
 
 
+def _lock() -> Path:
+    return Path(os.environ.get("SHEEPDOG_LOCK") or LOCK).absolute()
+
+
 def _own_python() -> str:
     return sys.executable or os.path.realpath("/proc/self/exe")  # without PATH, Python does not know its own name
 
@@ -96,7 +114,7 @@ def _fastest_python() -> str:
 
 
 def _fingerprint(requirements: Sequence[str]) -> str:
-    digest = hashlib.sha256("\n".join(requirements).encode())
+    digest = hashlib.sha256("\n".join(requirements).encode() + _lock().read_bytes())
     for package in packages():
         for path in (package / "pyproject.toml", *sorted(filter(Path.is_file, package.glob("native/*")))):
             digest.update(path.read_bytes())
@@ -124,25 +142,36 @@ def _make(venv: Path) -> Path:
     sys.exit(f"cannot make {venv} (Debian: apt-get install python3-venv)\n" + "\n".join(tried))
 
 
+def _pip(python: Path, *requirements: str, silent: bool = False) -> bool:
+    """Whether pip has installed the requirements."""
+    words = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", *requirements]
+    environment = {**os.environ, **pip_environment()}
+    return subprocess.run(words, cwd=CHECKOUT, env=environment, capture_output=silent, check=False).returncode == 0
+
+
+def _add_uv(python: Path) -> None:
+    if not _has(python, "uv"):
+        _pip(python, "uv", silent=True)
+
+
 def _install(python: Path, name: str, requirements: Sequence[str], *, lowest: bool = False) -> None:
     """The environment of ``python`` has the requirements. ``name`` is that of their stamp."""
     stamp, wanted = python.parents[1] / f"{name}.stamp", _fingerprint(requirements)
     if stamp.exists() and stamp.read_text() == wanted:
         return
     print(f"installing {name} into {os.path.relpath(stamp.parent, CHECKOUT)}", flush=True)
-    pip = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
     uv = [str(python), "-m", "uv", "pip", "install", "--quiet", "--python", str(python)]
+    uv += [f"--constraints={_lock().as_uri()}", f"--build-constraints={_lock().as_uri()}"]
     if lowest:  # without --upgrade, uv keeps a version that is installed already
         uv += ["--resolution", "lowest-direct", "--upgrade"]
-    if not _has(python, "uv"):
-        subprocess.run([*pip, "uv"], check=False, capture_output=True)
+    _add_uv(python)
     environment = {**UV_ENVIRONMENT, **os.environ}
     done = subprocess.run([*uv, *requirements], cwd=CHECKOUT, env=environment, capture_output=True, text=True)
     if done.returncode != 0:
         if lowest or not _has(python, "pip"):
             sys.exit(f"uv cannot install {name}:\n{done.stderr}")
         print(f"uv could not: {done.stderr.strip().splitlines()[:1]}; trying pip", flush=True)
-        if subprocess.run([*pip, *requirements], check=False, cwd=CHECKOUT).returncode != 0:
+        if not _pip(python, *requirements):
             sys.exit(f"pip cannot install {name}; its message is above")
     stamp.write_text(wanted)
 

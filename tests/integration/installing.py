@@ -8,8 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tools.venv import pip_environment
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+ENVIRONMENT.update(pip_environment())
 
 
 def run(*words: str | Path, cwd: Path) -> str:
