@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from sheepdog.client.admin import Call
 from sheepdog.client.connection import Buffer
@@ -11,7 +12,7 @@ from sheepdog.client.volume import Inode, ObjectReadError, Piece, Volume, read_o
 from sheepdog.contracts.outside import RemoteVolume
 from sheepdog.encryption.keyslots import WrongPassphrase
 from sheepdog.encryption.luks import HEAD_BYTES, Header, HeaderWrite
-from sheepdog.encryption.mark import HEADER_BYTES_MIN, SUBSYSTEM
+from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN, SUBSYSTEM
 from sheepdog.encryption.sectors import BLOCK_BYTES
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid
@@ -26,13 +27,24 @@ def read_header(inode: Inode) -> Header | None:
     :raises InvalidParameters: it is encrypted in an unsupported way.
     :raises ObjectReadError: refused.
     """
+    if record_of(inode) == PLAIN:  # that never changes, so its start need not be readable
+        return None
     owner = _first_owner(inode) if inode.header.vdi_size > HEADER_BYTES_MIN else 0
-    begin = read_object(inode.call, data_oid(owner, 0), HEAD_BYTES, direct=False) if owner else b""
+    begin = _read_head(inode.call, data_oid(owner, 0)) if owner else b""
     record = read_record(inode.call, inode.vid) if SUBSYSTEM in begin else record_of(inode)
     header = None if record == PLAIN else Header.read(begin)
     if record == ENCRYPTED and header is None:
         raise InvalidParameters("its LUKS2 header is gone")
     return header
+
+
+def _read_head(call: Call, oid: int) -> bytes:
+    """Both copies of what may be a LUKS2 header, with zeros in place of one that has a bad block."""
+    with suppress(ObjectReadError):
+        return bytes(read_object(call, oid, HEAD_BYTES, direct=False))
+    with suppress(ObjectReadError):
+        return bytes(read_object(call, oid, COPY_BYTES, direct=False)) + bytes(COPY_BYTES)
+    return bytes(COPY_BYTES) + read_object(call, oid, COPY_BYTES, offset=COPY_BYTES, direct=False)
 
 
 def payload_offset(call: Call, header: InodeHeader) -> int:

@@ -10,11 +10,14 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.volume_io import encryption
 from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
+from sheepdog.daemon.volume_io.open_volumes import OpenVolume
 from sheepdog.encryption.luks import Header
-from sheepdog.encryption.mark import HEADER_BYTES_MIN
+from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
+from sheepdog.model.inode import UNRECORDED
 from sheepdog.testing.fakes.volumes import VolumesKit
 from sheepdog.testing.kits.frontend import ThreadExecutor
 
@@ -241,10 +244,10 @@ async def test_damaged_headers(make_cluster):
         await volumes.open("vm")
 
 
-async def test_unreadable_beginning(make_cluster):
+async def test_unreadable_beginning(make_cluster, monkeypatch):
     """A volume whose first bytes are unreadable may be encrypted, so writes could land in the wrong place.
 
-    They are refused. The volume can still be read, to save the rest.
+    They are refused unless the inode says that it is plain. The volume can still be read, to save the rest.
     """
     cluster, stored = make_cluster()
     cluster.create_vdi("vm", 12 * MiB)
@@ -254,6 +257,28 @@ async def test_unreadable_beginning(make_cluster):
     await write(disk, 8 * MiB, b"rest")
 
     del cluster.objects[cluster.working("vm") << 32]
+    assert await read(await volumes.open("vm"), 8 * MiB, 4) == b"rest"
+    monkeypatch.setattr(encryption, "encryption_record", lambda _: UNRECORDED)
     with pytest.raises(StoreError, match="to see whether it is encrypted"):
         await volumes.open("vm")
     assert await read(await volumes.open("vm", read_only=True), 8 * MiB, 4) == b"rest"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("bad", [0, 4096, COPY_BYTES, 2 * COPY_BYTES - 4096])
+async def test_a_bad_block_in_one_copy_of_the_header(make_cluster, monkeypatch, bad):
+    """The other copy opens the volume."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", 12 * MiB)
+    await put_header(stored, "vm")
+    volumes, intact = plain(stored, cluster), OpenVolume.read
+    await write(await volumes.open("vm"), 0, b"d" * 4096)
+
+    def failing(volume, offset, length, done):
+        if offset <= bad < offset + length:
+            done(StoreError("a bad block"), None)
+        else:
+            intact(volume, offset, length, done)
+
+    monkeypatch.setattr(OpenVolume, "read", failing)
+    assert await read(await volumes.open("vm"), 0, 4096) == b"d" * 4096

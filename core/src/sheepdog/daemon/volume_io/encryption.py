@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
@@ -26,7 +27,7 @@ from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume
 from sheepdog.daemon.volume_io.reloads import read_header
 from sheepdog.daemon.volume_io.tree_map import load_map
 from sheepdog.encryption.luks import HEAD_BYTES, Header
-from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
+from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.encryption.sectors import BLOCK_BYTES, SectorCipher
 from sheepdog.errors import InvalidParameters, SheepdogError, StoreError
 from sheepdog.model.ids import data_oid, inode_oid
@@ -144,9 +145,17 @@ class DecryptedVolumes:
         elif owner is None:
             entry = await read_object(self._io, inode_oid(header.vdi_id), map_offset(0), MAP_ENTRY_BYTES)
             owner = int.from_bytes(entry, "little")
-        if not owner or (many and not is_marked(await read_object(self._io, data_oid(owner, 0), 0, MARK_BYTES))):
-            return b""
-        return await read_object(self._io, data_oid(owner, 0), 0, HEAD_BYTES)
+        try:
+            read = partial(read_object, self._io, data_oid(owner, 0))
+            return await _read_head(read) if owner and (not many or is_marked(await read(0, MARK_BYTES))) else b""
+        except StoreError:
+            if await self._recorded(header.vdi_id) == PLAIN:
+                return b""
+            raise
+
+    async def _recorded(self, vid: int) -> bytes:
+        """What the inode says about encryption."""
+        return encryption_record(await read_object(self._io, inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES))
 
     async def _classify(self, vid: int, begin: Buffer, *, writable: bool) -> Header | None:
         """The header if the volume is encrypted.
@@ -155,7 +164,7 @@ class DecryptedVolumes:
         :param writable: a guest is about to get the volume, so a missing record is written.
         :raises InvalidParameters: it is encrypted, and the header is missing or invalid.
         """
-        record = encryption_record(await read_object(self._io, inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES))
+        record = await self._recorded(vid)
         header = None if record == PLAIN else Header.read(begin)
         if record == ENCRYPTED and header is None:
             raise InvalidParameters("its LUKS2 header is gone")
@@ -199,10 +208,12 @@ class DecryptedVolumes:
     async def _header(self, volume: OpenVolume) -> Header | None:
         """:raises SheepdogError: the volume's encryption is unsupported, or cannot be determined."""
         name = volume.info.name
-        begin = b""
+        begin: Buffer = b""
+        if await self._recorded(volume.info.vid) == PLAIN:  # that never changes, so its start need not be readable
+            return None
         try:
             if volume.info.size_bytes > HEADER_BYTES_MIN:
-                begin = await completed(lambda done: volume.read(0, HEAD_BYTES, done))
+                begin = await _read_head(lambda offset, length: completed(partial(volume.read, offset, length)))
         except StoreError as error:
             if volume.read_only:
                 return None  # so that an operator can save what is left
@@ -214,6 +225,18 @@ class DecryptedVolumes:
             return await self._classify(volume.info.vid, begin, writable=not volume.read_only)
         except InvalidParameters as error:
             raise InvalidParameters(f"volume {name} is encrypted, and cannot be opened: {error}") from None
+
+
+async def _read_head(read: Callable[[int, int], Awaitable[Buffer]]) -> Buffer:
+    """Both copies of what may be a LUKS2 header, with zeros in place of one that has a bad block.
+
+    :raises StoreError: neither can be read.
+    """
+    with suppress(StoreError):
+        return await read(0, HEAD_BYTES)
+    with suppress(StoreError):
+        return bytes(await read(0, COPY_BYTES)) + bytes(COPY_BYTES)
+    return bytes(COPY_BYTES) + bytes(await read(COPY_BYTES, COPY_BYTES))
 
 
 def plain_info(info: VolumeInfo, header: Header, *, locked: bool = False) -> VolumeInfo:
