@@ -9,6 +9,7 @@ import trio
 from sheepdog.daemon.scrub.scrub import REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.wire.results import Result
 from sheepdog_store_packs.testing import packed_shards
 
@@ -64,11 +65,13 @@ class Disk:
             await guest.volume.aclose()
         return rows
 
-    def spoil(self, host, block=BAD):
+    def shard(self, host):
         (disk,) = self.stores[host].engine._disks.open
         disk.seal()  # the pack has the blocks from now on
-        shard = next(one for one in packed_shards(Path(disk.disk.path)) if one.live and one.name.oid == self.oid)
-        shard.overwrite(b"rotten", block * BLOCK)
+        return next(one for one in packed_shards(Path(disk.disk.path)) if one.live and one.name.oid == self.oid)
+
+    def spoil(self, host, block=BAD):
+        self.shard(host).overwrite(b"rotten", block * BLOCK)
 
     def bad_blocks(self):
         """Of each live shard."""
@@ -218,3 +221,40 @@ def test_a_write_to_a_part_of_a_bad_block(on_disk, bad):
         assert await disk.health() == "healthy" and not await disk.lost()
 
     on_disk(scenario, 2, "2")
+
+
+@LAYOUTS
+def test_an_unreadable_sector_and_a_reboot(on_disk, monkeypatch, hosts, redundancy):
+    """It costs its row while the other host is away, and the cluster then repairs it."""
+    sectors = BadSectors(monkeypatch)
+
+    async def scenario(simulation, disk):
+        sectors.spoil(*disk.shard(disk.hosts[0]).place(BAD * BLOCK))
+        await simulation.kill(disk.hosts[1])
+        await disk.write(0, b"n" * BLOCK)
+        assert await disk.lost() == {BAD}
+
+        await simulation.restart(disk.hosts[1])
+        await simulation.settled()
+        await disk.health()
+        assert not await disk.lost() and not any(disk.bad_blocks())
+
+    on_disk(scenario, hosts, redundancy)
+
+
+def test_a_passing_read_error_of_the_only_replica(on_disk, monkeypatch):
+    """The block returns with the disk, and health follows without a scrub or a restart."""
+    sectors = BadSectors(monkeypatch)
+
+    async def scenario(_, disk):
+        sectors.spoil(*disk.shard(disk.hosts[0]).place(BAD * BLOCK))
+        assert await disk.lost() == {BAD}
+        await trio.sleep(3 * REWRITTEN_S)
+        assert await disk.health() != "healthy"
+
+        sectors.heal()
+        assert not await disk.lost()
+        await trio.sleep(4 * REWRITTEN_S)
+        assert await disk.health() == "healthy"
+
+    on_disk(scenario, 2, "1")

@@ -4,13 +4,15 @@ A killed node leaves what ``kill -9`` leaves, and its next start replays the log
 loss of unflushed blocks.
 """
 
+from functools import partial
+
 import pytest
 import trio
 
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.lost_writes import report_losses
+from sheepdog.daemon.lost_writes import note_torn_log, report_losses
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.notes import Notes
@@ -47,7 +49,7 @@ class Machines:
         config = SheepConfig(str(base), (f"{base}/obj",))
         stores = opening.LocalStores(
             config, StoreDirectory(str(base)), CONFIG, "packs", node.node.id, 0, plugins.make_object_store,
-            node.notes.mark_durably,
+            node.notes.mark_durably, log_torn=partial(note_torn_log, node.notes),
         )  # fmt: skip
         self.stores[node.number] = stores.first
         report_losses(stores, node.storedir, node.identity)

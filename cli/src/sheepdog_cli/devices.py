@@ -13,6 +13,7 @@ import uuid
 from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError
+from sheepdog.file_reads import read_at
 from sheepdog.model.sizes import format_size
 
 LABEL = "sheepdog"
@@ -145,7 +146,7 @@ def _size(path: str, *, exclusive: bool) -> int:
         with open(os.open(path, os.O_RDONLY | os.O_EXCL * exclusive), "rb", buffering=0) as device:
             size_bytes = device.seek(0, os.SEEK_END)
             for offset in (0, max(size_bytes - (1 << 20), 0)):
-                os.pread(device.fileno(), 1 << 20, offset)
+                read_at(device.fileno(), 1 << 20, offset)
     except OSError as error:
         raise ConfigError(
             f"cannot use the device {path}: {error.strerror}; 'lsblk {path}' shows what uses it"

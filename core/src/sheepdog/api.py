@@ -204,7 +204,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
-API_VERSION = (1, 4)
+API_VERSION = (1, 5)
 """(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
 # These building blocks import an event loop and other libraries, so they are loaded on first use.

@@ -7,7 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sheepdog.errors import ProtocolError
-from sheepdog.model.journal_entry import REPLICA, JournalEntry, JournalKind, entry_bytes, scan
+from sheepdog.model.journal_entry import (
+    REPLICA,
+    JournalEntry,
+    JournalKind,
+    begins_entry,
+    entry_bytes,
+    has_one_wrong_bit,
+    scan,
+)
 from sheepdog.testing.vectors import store_facts, store_files
 
 U64 = st.integers(0, (1 << 64) - 1)
@@ -106,3 +114,17 @@ def test_original_form():
 
     assert packed[32] == 1
     assert packed[33:508] == bytes(475)
+
+
+def test_a_wrong_bit_differs_from_a_torn_entry():
+    """Each bit that makes an entry invalid is recognized, and no missing sector is."""
+    intact = JournalEntry(JournalKind.STORE, 7, 0, bytes(range(256)) * 5, number=9).pack(3) + bytes(512)
+    for at in (*range(64), *range(500, len(intact) - 512, 37), *range(len(intact) - 516, len(intact) - 512)):
+        for bit in (1, 128):
+            damaged = bytearray(intact)
+            damaged[at] ^= bit
+            assert list(scan(damaged)) or (begins_entry(damaged, 0, 3) and has_one_wrong_bit(damaged, 0)), at
+    for at in range(512, len(intact) - 512, 512):
+        torn = intact[:at] + bytes(512) + intact[at + 512 :]
+        assert begins_entry(torn, 0, 3) and not has_one_wrong_bit(torn, 0), at
+    assert not begins_entry(intact, 0, 3)

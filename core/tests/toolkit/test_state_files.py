@@ -1,11 +1,13 @@
 """The small files of a base directory survive damage to either of their two copies."""
 
+import errno
 import os
 import shutil
 
 import pytest
 
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
+from sheepdog.toolkit import state_files
 from sheepdog.toolkit.state_files import ATTRIBUTE, fault_of, protect, read_state_file, remove_copy, write_state_file
 
 OLD, NEW = b'{"generation": 1}', b'{"generation": 2}'
@@ -98,3 +100,17 @@ def test_a_wrong_version_in_the_config_counts_as_damage(base):
 
     with pytest.raises(OSError, match=r"damaged.*delete it"):
         read_state_file(str(base), "config")
+
+
+def test_an_older_copy_does_not_replace_an_unreadable_file(base, monkeypatch):
+    """The disk may read the file again. A current copy stands in for it."""
+
+    def failing(_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(state_files, "_read_file", failing)
+    assert read_state_file(str(base), "identity") == NEW
+    (base / "copies/old-identity").rename(base / "copies/identity")
+
+    with pytest.raises(OSError, match="has no current copy; try again"):
+        protect(str(base), "identity", lambda *_: pytest.fail("it is replaced"))

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog_cluster_raft.journal import (
     FRAME,
     DurableJournal,
@@ -303,3 +304,18 @@ def test_a_lost_log_does_not_bring_back_the_first_voters(tmp_path, damage):
     assert stored_voters(str(tmp_path), "10.0.0.2:4") != today
     (tmp_path / "journal").unlink(missing_ok=True)
     assert DurableJournal(tmp_path, ME, today.addresses).lists.newest == today
+
+
+def test_unreadable_blocks(tmp_path, monkeypatch):
+    """One that may hide a frame stops the voter, and changes nothing. One in the space behind them does not."""
+    journal, sectors = filled(tmp_path, 400), BadSectors(monkeypatch)
+    journal.close()
+    end = len(content(tmp_path / "journal"))
+    for at in (0, 4096, end):
+        sectors.spoil(tmp_path / "journal", at)
+        with pytest.raises(JournalDamaged, match="cannot be read"):
+            opened(tmp_path)
+        sectors.heal()
+
+    sectors.spoil(tmp_path / "journal", end + 8192)
+    assert entries(opened(tmp_path)) == list(range(1, 401))

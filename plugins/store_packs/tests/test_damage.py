@@ -137,19 +137,6 @@ def test_a_write_does_not_extend_a_pack_that_was_cut(disk):
     assert len(readable(store)) == 4
 
 
-def test_a_bad_sector_costs_one_shard(disk, monkeypatch):
-    """The disk stays in use."""
-    store, preadv, pack = filled(disk), os.preadv, os.stat(packs(disk)[1])
-
-    def failing(fd, buffers, offset, *flags):
-        if os.path.samestat(os.fstat(fd), pack) and offset == 5 * BLOCK:
-            raise OSError(errno.EIO, "Input/output error")
-        return preadv(fd, buffers, offset, *flags)
-
-    monkeypatch.setattr(os, "preadv", failing)
-    assert set(CONTENTS) - readable(store) == {key(1, 3)}
-
-
 def test_an_older_pack_is_not_believed(disk):
     """It has the right length, but lacks the blocks of a later shard."""
     first, second = list(CONTENTS)[:2]

@@ -9,6 +9,7 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import NamedTuple
 
+from sheepdog.file_reads import read_all, read_blocks
 from sheepdog.model.ids import ShardKey
 
 
@@ -44,14 +45,16 @@ class ShardContent(NamedTuple):
     def read_file(self, path: str, start: int, first: int, end: int) -> None:
         """Fills these blocks from a file in which block 0 is at ``start``, and marks those that it cannot read."""
         view = memoryview(self.data)[first << 12 : end << 12]
-        count = -1
-        with suppress(OSError), open(path, "rb", buffering=0) as file:
-            count = os.preadv(file.fileno(), [view], start + (first << 12))
-        if count < 0 and end - first > 1 and os.path.isfile(path):  # a bad sector costs only its own block
-            self.read_file(path, start, first, (first + end) // 2)
-            self.read_file(path, start, (first + end) // 2, end)
-        elif count < len(view):
-            self.limit(Trust.UNREADABLE, first + (max(count, 0) >> 12), end)
+        count, offset = 0, start + (first << 12)
+        with suppress(OSError), open(path, "rb") as file:
+            try:
+                count = read_all(file.fileno(), view, offset)
+            except OSError:  # a bad sector costs only its own block
+                for at in read_blocks(path, view, offset):
+                    self.trust[at - start >> 12] = Trust.UNREADABLE
+                count = max(0, os.fstat(file.fileno()).st_size - offset)
+        if count < len(view):
+            self.limit(Trust.UNREADABLE, first + (count >> 12), end)
 
 
 class ShardVersion(NamedTuple):

@@ -63,6 +63,11 @@ class StoreOptions:
     :param saved_checksums: returns the block checksums that core has saved for a version of a shard, from its key, its
         epoch and its record (``ChecksumRecords``), if it has one. A store that has become a ``ChecksummedStore``
         imports them.
+    :param before_loss: the store calls it with the reason when it is being opened, before it gives up a damaged log or
+        an unreadable file. It raises ``ConfigError`` if no other node could repair the loss, and the store then leaves
+        those files as they are (since API 1.5, as is the next one).
+    :param log_torn: the store calls it when it is being opened, before it overwrites a last record that is not intact.
+        That record may have been acknowledged, so core prefers the replicas of other nodes.
     """
 
     disks: tuple[str, ...]
@@ -75,6 +80,8 @@ class StoreOptions:
     converting: bool = False
     checksummed: Callable[[ObjectStore], ObjectStore] | None = None
     saved_checksums: Callable[[ShardKey, int | None, bytes | None], array[int] | None] | None = None
+    before_loss: Callable[[str], None] | None = None
+    log_torn: Callable[[], None] | None = None
 
 
 class Verified(NamedTuple):

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
+
 from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.compat.release_1_2 import known_volumes
 from sheepdog.daemon.identity import ACCEPT_FILE, Identity
 from sheepdog.daemon.metadata import log
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.storage.manifest import is_only_storage_node
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.model.settings import VID
+
+logger = logging.getLogger(__name__)
 
 NAMED_MAX = 5
 
@@ -27,8 +33,20 @@ def report_losses(stores: LocalStores, storedir: StoreDirectory, identity: Ident
         identity.disk_lost = identity.disks_moved = True
 
 
-def check_lost_writes(storedir: StoreDirectory, *, accepted: bool) -> None:
-    """:raises ConfigError: no other host may have some of those writes, and the operator has not accepted that."""
+def note_torn_log(notes: Notes) -> None:
+    """Records that this node may lack its last acknowledged writes (``recovery.unproven``)."""
+    logger.info("a write log ends with a torn record; this node prefers the replicas of other nodes for now")
+    notes.progress.unproven = True
+    if notes.progress.ctime:  # otherwise the file is lost, and the next start must notice that too
+        with suppress(ConfigError):  # a full disk must not keep the node from starting
+            notes.save()
+
+
+def check_lost_writes(storedir: StoreDirectory, damage: str = "", *, accepted: bool) -> None:
+    """Is called with the ``damage`` before the node gives a file up, and without it at each start afterwards.
+
+    :raises ConfigError: no other host may have some of those writes, and the operator has not accepted that.
+    """
     if accepted:
         return
     if is_only_storage_node(storedir):
@@ -38,9 +56,10 @@ def check_lost_writes(storedir: StoreDirectory, *, accepted: bool) -> None:
         reason = f"no other host has a replica of {', '.join(map(repr, names[:NAMED_MAX]))}{more}"
     else:
         return
+    kept = "The node has left the file as it is, so start it again if the disk recovers. " if damage else ""
     raise ConfigError(
-        f"a write log is damaged, and {reason}. Such volumes may lack the writes of the last half minute before the "
-        f"crash. To use them anyway: touch {storedir.base}/{ACCEPT_FILE}"
+        f"{damage or 'a write log is damaged'}, and {reason}. {kept}Without that file, such volumes may lack writes; a "
+        f"log has those of the last half minute before a crash. To use them anyway: touch {storedir.base}/{ACCEPT_FILE}"
     )
 
 

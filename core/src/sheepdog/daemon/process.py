@@ -29,7 +29,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
-from sheepdog.daemon.lost_writes import report_losses
+from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log, report_losses
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog
@@ -139,6 +139,7 @@ async def _run_sheep(
         stores = LocalStores(
             config, storedir, disk_config, store_name, identity, int(SystemClock().time() * 1e9),
             plugins.make_object_store, notes.mark_durably,
+            partial(check_lost_writes, storedir, accepted=found.accepted), partial(note_torn_log, notes),
         )  # fmt: skip
         store = stores.first
         if not fixed and (disk_config is None or not disk_config.ctime):

@@ -41,6 +41,8 @@ _HEAD = Struct("<IH2xQQQBBHIQQI448x")
 _MARKER = Struct("<I")
 _CRC = Struct("<I")
 _CRC_OFFSET = 36
+_SIZE = Struct("<Q")
+_SIZE_OFFSET = 24
 _BEHIND = bytes(UNIT_BYTES - 1) + _MARKER.pack(END_MARKER)  # the longest trailer: padding and the end marker
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 _FORM_ORIGINAL = 0
@@ -170,3 +172,50 @@ def scan(journal: Buffer) -> Iterator[PlacedEntry]:
                 at += len(entry)
                 continue
         at += UNIT_BYTES
+
+
+def begins_entry(journal: Buffer, at: int, use: int | None) -> int:
+    """The length that a damaged or torn entry at this offset claims to have; 0 if none begins there.
+
+    :param use: that of the file, if it has an intact entry. The others are left from earlier uses.
+    """
+    if at + UNIT_BYTES > len(journal):
+        return 0
+    magic, _, _, _, size, *_, its_use = _HEAD.unpack_from(journal, at)
+    if (magic ^ MAGIC).bit_count() > 1:
+        return 0
+    try:
+        JournalEntry.unpack(journal, at)
+    except ProtocolError:
+        return entry_bytes(size) if use is None or (use ^ its_use).bit_count() <= 1 else 0
+    return 0
+
+
+def has_one_wrong_bit(journal: Buffer, at: int) -> bool:
+    """Whether the entry at this offset is complete but for one bit. A torn one lacks whole sectors."""
+    view, head = memoryview(journal)[at:], bytearray(journal[at : at + HEAD_BYTES])
+    (size,), (crc,) = _SIZE.unpack_from(head, _SIZE_OFFSET), _CRC.unpack_from(head, _CRC_OFFSET)
+    _CRC.pack_into(head, _CRC_OFFSET, 0)
+    for tried in (size, *(size ^ 1 << bit for bit in range(64))):
+        if (length := entry_bytes(tried)) <= len(view):
+            _SIZE.pack_into(head, _SIZE_OFFSET, tried)
+            wrong = (tried != size) + (_MARKER.unpack_from(view, length - _MARKER.size)[0] ^ END_MARKER).bit_count()
+            if wrong <= 1:
+                difference = crc ^ zlib.crc32(view[HEAD_BYTES : HEAD_BYTES + tried], zlib.crc32(head))
+                if not difference or (not wrong and _is_of_one_bit(difference, HEAD_BYTES + tried)):
+                    return True
+    return False
+
+
+def _is_of_one_bit(difference: int, length: int) -> bool:
+    """Whether one wrong bit in a CRC-32, or in its ``length`` bytes, explains this difference.
+
+    A CRC is linear, so this runs its register backwards until only the wrong bit is left in it.
+    """
+    table = [zlib.crc32(bytes([byte])) ^ zlib.crc32(b"\0") for byte in range(256)]
+    by_top = {value >> 24: (value << 8 ^ byte) for byte, value in enumerate(table)}
+    for _ in range(length + 1):
+        if difference.bit_count() == 1:
+            return True
+        difference = difference << 8 ^ by_top[difference >> 24]
+    return False

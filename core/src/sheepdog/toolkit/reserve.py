@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from sheepdog.errors import ConfigError, StoreDeviceError
+from sheepdog.file_reads import BLOCK_BYTES, is_unreadable, read_at, read_blocks, read_content
 from sheepdog.toolkit.directories import open_or_replace
 from sheepdog.toolkit.file_access import is_full
 
@@ -123,16 +124,32 @@ class NoteFile:
             logger.warning("there is no space for all of %s", path)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Reads the range. Unreadable bytes are returned as zeros."""
-        found = b""
+        """Reads the range. Unreadable blocks are returned as zeros."""
+        try:
+            return read_at(self._fd, length, offset).ljust(length, b"\0")
+        except OSError:
+            found = b""
         with suppress(OSError):
-            found = os.pread(self._fd, length, offset)
+            found = bytes(read_content(self._path).data[offset : offset + length])
         return found.ljust(length, b"\0")
+
+    def _write_blocks(self, offset: int, data: bytes) -> int:
+        """Writes whole blocks. The kernel reads a block before it changes a part, which fails if it is unreadable."""
+        before = offset % BLOCK_BYTES
+        blocks = bytearray(before + len(data) + -(offset + len(data)) % BLOCK_BYTES)
+        read_blocks(self._path, memoryview(blocks), offset - before)
+        blocks[before : before + len(data)] = data
+        return len(data) if os.pwrite(self._fd, blocks, offset - before) == len(blocks) else 0
 
     def write(self, offset: int, data: bytes) -> bool:
         """Writes the data, and returns whether that succeeded. Consecutive failures are logged once."""
         try:
-            done = self._reserve.use(lambda: os.pwrite(self._fd, data, offset)) == len(data)
+            try:
+                done = self._reserve.use(lambda: os.pwrite(self._fd, data, offset)) == len(data)
+            except OSError as error:
+                if not is_unreadable(error):
+                    raise
+                done = self._write_blocks(offset, data) == len(data)
         except OSError as error:
             if not self._failing:
                 logger.error("cannot write %s: %s", self._path, error.strerror)

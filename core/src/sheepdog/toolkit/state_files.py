@@ -20,11 +20,13 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from struct import Struct
+from struct import error as StructError
 
 import cbor2
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.errors import SheepdogError
+from sheepdog.file_reads import is_unreadable
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
 from sheepdog.toolkit.file_access import is_inaccessible
@@ -94,6 +96,13 @@ def _read_file(path: str) -> tuple[bytes, bytes]:
         return seal, file.read()
 
 
+def _is_newer(path: str, serial: int) -> bool:
+    """Whether the file's seal shows that the copy with this serial is older. A power loss may have left it so."""
+    with suppress(OSError, StructError):
+        return bool(_SEAL.unpack(os.getxattr(path, ATTRIBUTE))[0] > serial)
+    return False
+
+
 def _parses(name: str, data: bytes) -> bool:
     try:
         PARSERS.get(name, bytes)(data)
@@ -116,8 +125,11 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
         serial, copy = _read_copy(base, name, needed=True)
         return (copy, "is missing") if serial else (None, "")
     except OSError as error:
-        if serial and not is_inaccessible(error):  # the copy is not flushed, and may be older
+        if serial and not is_inaccessible(error) and not _is_newer(os.path.join(base, name), serial):
             return copy, f"cannot be read ({error.strerror})"
+        if is_unreadable(error):
+            advice = "try again if the disk recovers, or delete it to start without it"
+            raise OSError(error.errno, f"it is damaged or unreadable, and has no current copy; {advice}") from error
         raise
     if not serial and seal and not _serial(seal, data) and _would_mislead(name, data) and _has_copies(base):
         raise OSError(errno.EBADMSG, "it is damaged, and has no intact copy; delete it to start without it")

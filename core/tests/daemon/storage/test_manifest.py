@@ -4,6 +4,7 @@ import builtins
 import errno
 import os
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -22,6 +23,8 @@ from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.ids import data_oid
+from sheepdog.model.journal_entry import scan
+from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.testing.kits.cluster import kit_node
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.records import pack_record
@@ -34,7 +37,7 @@ class Host:
     """The directories of a node, opened in the order in which ``sheep`` does it."""
 
     def __init__(self, base):
-        self.base = base
+        self.base, self.is_torn = base, False
         self.config = SheepConfig(str(base), (f"{base}/obj",))
         self.storedir = StoreDirectory(str(base))
         self.storedir.prepare()
@@ -45,6 +48,9 @@ class Host:
         notes.save()
         notes.close()
 
+    def tear(self):
+        self.is_torn = True
+
     def members(self, count):
         self.storedir.write_epoch(1, EpochRecord(tuple(replace(kit_node(n), vnodes=1) for n in range(count)), 1))
 
@@ -54,7 +60,8 @@ class Host:
         self.storedir.prepare()
         self.forgot = check_history(self.storedir, found.host, accepted=found.accepted)
         arguments = (self.storedir, CONFIG, "packs", kit_node(0).id, 0, plugins.make_object_store)
-        self.stores = opening.LocalStores(self.config, *arguments)
+        before_loss = partial(check_lost_writes, self.storedir, accepted=found.accepted)
+        self.stores = opening.LocalStores(self.config, *arguments, before_loss=before_loss, log_torn=self.tear)
         if self.stores.is_outdated:
             try:
                 check_lost_writes(self.storedir, accepted=found.accepted)
@@ -138,7 +145,7 @@ def test_damaged_log_of_the_only_storage_node(host, name):
     host.lose(name)
 
     for _ in range(2):
-        with pytest.raises(ConfigError, match=rf"a write log is damaged.*touch {host.base}/sheepdog-accept"):
+        with pytest.raises(ConfigError, match=rf"no other host has stored objects.*touch {host.base}/sheepdog-accept"):
             host.start()
     (host.base / "sheepdog-accept").touch()
     assert host.start().is_outdated and get(host.stores.first, KEY) == DATA
@@ -252,3 +259,72 @@ def test_inaccessible_files(host, monkeypatch, code):
                 host.start()
 
     assert host.has_data()
+
+
+# ---- unreadable sectors, and the last entry
+
+
+def crashed_with_old_ends(host, log):
+    """Returns the file with the entries of that log, and the offset of the last one."""
+    if log == "journal_file":
+        host.config = replace(host.config, journal=JournalConfig(64 << 20))
+    host.write()
+    end = (host.base / f"{log}.end").read_bytes()
+    if log == "journal_file":
+        host.stores.first.write(KEY, DATA, offset_bytes=0, durable=True)
+    else:
+        host.stores.first.small_writes.meet_primary(2, 0)
+    host.crash()
+    (host.base / f"{log}.end").write_bytes(end)
+    with (path := host.base / f"{log}0").open("rb") as file:
+        return path, list(scan(file.read(1 << 20)))[-1].at
+
+
+def overwrite(path, at, change):
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([change(os.pread(file.fileno(), 1, at)[0])]), at)
+
+
+@pytest.mark.parametrize("log", ["strip_log", "journal_file"])
+def test_an_unreadable_entry(host, monkeypatch, log):
+    """The only node refuses to start and keeps the log. A bad sector behind the entries does not matter."""
+    (path, at), sectors = crashed_with_old_ends(host, log), BadSectors(monkeypatch)
+    sectors.spoil(path, at)
+
+    with pytest.raises(ConfigError, match=rf"{log}0 cannot be read.*left the file as it is"):
+        host.start()
+
+    sectors.heal()
+    sectors.spoil(path, 1 << 19)
+    assert host.has_data()
+
+
+@pytest.mark.parametrize("log", ["strip_log", "journal_file"])
+def test_a_wrong_bit_in_the_last_entry(host, log):
+    """It was complete, so it may have been acknowledged."""
+    host.members(3)
+    path, at = crashed_with_old_ends(host, log)
+    overwrite(path, at + 509, lambda byte: byte ^ 4)
+
+    assert host.has_lost()
+
+
+def test_a_torn_entry_of_the_journal(host):
+    """That is no loss, but the node's replicas are unproven."""
+    path, at = crashed_with_old_ends(host, "journal_file")
+    overwrite(path, at + 600, lambda _: 0)
+
+    assert host.has_data() and host.is_torn
+
+
+def test_unreadable_notes_after_a_crash(host, monkeypatch):
+    """They count as lost, and not as empty."""
+    host.write()
+    host.identity.save(replace(host.identity.record, ending=CRASHED))
+    host.crash()
+    BadSectors(monkeypatch).spoil(host.base / "recovery.active", 0)
+
+    host.start()
+
+    assert host.forgot
+    host.stop()

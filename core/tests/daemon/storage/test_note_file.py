@@ -3,6 +3,7 @@
 import os
 import threading
 
+from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.toolkit.reserve import NoteFile
 
 
@@ -34,3 +35,14 @@ def test_a_new_file_has_its_size_durably(tmp_path, monkeypatch):
         NoteFile(str(tmp_path / "notes"), 4096).close()
 
     assert flushed_sizes == [4096]
+
+
+def test_an_unreadable_block(tmp_path, monkeypatch):
+    """It hides no other block, and the next note replaces it."""
+    notes, sectors = NoteFile(str(tmp_path / "notes"), 3 * 4096), BadSectors(monkeypatch)
+    notes.write(0, b"n" * 3 * 4096)
+    sectors.spoil(tmp_path / "notes", 4096)
+
+    assert notes.read(4000, 8000) == b"n" * 96 + bytes(4096) + b"n" * 3808
+    assert notes.write(4094, b"mark") and notes.read(4092, 8) == b"nnmark\0\0" and not sectors
+    notes.close()

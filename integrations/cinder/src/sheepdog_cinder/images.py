@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Iterator
 
-from sheepdog.api import RemoteVolume
+from sheepdog.api import RemoteVolume, file_io
 
 PIECE_BYTES = 4 << 20
 
@@ -18,7 +18,7 @@ def write_image(path: str, volume: RemoteVolume) -> None:
     with open(path, "rb") as image:
         for begin, end in _data_of(image.fileno()):
             for offset in range(begin, end, PIECE_BYTES):
-                data = os.pread(image.fileno(), min(PIECE_BYTES, end - offset), offset)
+                data = file_io.read_at(image.fileno(), min(PIECE_BYTES, end - offset), offset)
                 if data.count(0) < len(data):
                     volume.write(offset, data)
     volume.flush()

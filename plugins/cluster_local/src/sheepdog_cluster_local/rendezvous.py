@@ -36,7 +36,7 @@ import zlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from sheepdog.api import PAYLOAD_BYTES_MAX, ClusterUnavailable, ConfigError, RecordDamaged
+from sheepdog.api import PAYLOAD_BYTES_MAX, ClusterUnavailable, ConfigError, RecordDamaged, file_io
 
 MAGIC = b"sheepdog local\x00\x00"
 VERSION = 1
@@ -152,7 +152,7 @@ class Rendezvous:
 
     def _check_or_reset(self) -> None:
         """Checks the header, and empties the log if no session uses it. The caller holds the lock of the header."""
-        head = os.pread(self._fd, HEADER.size, 0)
+        head = file_io.read_at(self._fd, HEADER.size, 0)
         size = os.fstat(self._fd).st_size
         if head.strip(b"\0"):
             advice = f"remove it if no sheep uses it, or name another one: -c local:FILE ({self.path})"
@@ -186,7 +186,7 @@ class Rendezvous:
             return False
         if len({(mine.st_dev, mine.st_ino), (log.st_dev, log.st_ino), (named.st_dev, named.st_ino)}) > 1:
             return False
-        return not self.token or os.pread(self._fd, HEADER.size, 0) == HEADER.pack(MAGIC, VERSION, self.token)
+        return not self.token or file_io.read_at(self._fd, HEADER.size, 0) == HEADER.pack(MAGIC, VERSION, self.token)
 
     def touch(self) -> None:
         """Updates the file's times, so that cleaners of /tmp leave it alone."""
@@ -198,7 +198,7 @@ class Rendezvous:
         os.pwrite(self._fd, SLOT.pack(session, beat_ns, position), SLOTS_AT + self.slot * SLOT_BYTES)
 
     def read_slot(self, index: int) -> Slot:
-        return Slot(*SLOT.unpack(os.pread(self._fd, SLOT.size, SLOTS_AT + index * SLOT_BYTES)))
+        return Slot(*SLOT.unpack(file_io.read_at(self._fd, SLOT.size, SLOTS_AT + index * SLOT_BYTES)))
 
     def slot_locked(self, index: int) -> bool:
         """Whether a living process holds the slot."""
@@ -223,12 +223,12 @@ class Rendezvous:
         return os.fstat(self._fd).st_size
 
     def pread(self, length: int, position: int) -> bytes:
-        return os.pread(self._fd, length, position)
+        return file_io.read_at(self._fd, length, position)
 
     def snapshot_position(self) -> int:
         """Where the newest snapshot record begins; 0 if there is none yet."""
         for _ in range(100):
-            position, complement = SNAPSHOT.unpack(os.pread(self._fd, SNAPSHOT.size, SNAPSHOT_AT))
+            position, complement = SNAPSHOT.unpack(file_io.read_at(self._fd, SNAPSHOT.size, SNAPSHOT_AT))
             if position == 0 == complement or position ^ complement == (1 << 64) - 1:
                 return int(position)
         raise RecordDamaged("the snapshot position is garbled")

@@ -44,7 +44,7 @@ from typing import Any, NamedTuple, overload
 
 import cbor2
 
-from sheepdog.api import is_inaccessible, sync_directory
+from sheepdog.api import file_io, is_inaccessible, sync_directory
 from sheepdog_cluster_raft.files import VoterFiles, overwrite, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
@@ -133,12 +133,20 @@ def unpack_voters(data: bytes, at: int) -> Voters | None:
 
 
 def _read(path: Path) -> bytes:
+    """The content of a file of frames. An unreadable block counts as zeros if it lies behind all frames."""
     try:
-        return path.read_bytes()
+        content = file_io.read_content(path)
     except OSError as error:
         if is_inaccessible(error):
             raise
         raise JournalDamaged(f"{path} cannot be read: {error.strerror}") from error
+    data = bytes(content.data)
+    if content.unreadable:
+        end = len(without_padding(data))
+        length = FRAME.unpack_from(data, end)[0] if end + FRAME.size <= len(data) else 0
+        if content.lacks(0, end + 2 * FRAME.size + length):
+            raise JournalDamaged(f"{path} has blocks that cannot be read; start again if the disk recovers")
+    return data
 
 
 class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is not typed
@@ -217,8 +225,8 @@ class DurableJournal(Journal):
     def _first_voters(self, voters: Sequence[str], reading: bool) -> Voters:
         path = self._files.voters.path
         found = None
-        with suppress(OSError):
-            found = unpack_voters(path.read_bytes(), 0)
+        with suppress(OSError, JournalDamaged):
+            found = unpack_voters(_read(path), 0)
         if found is None:
             found = Voters(0, tuple(voters))
             if voters and not reading:

@@ -29,7 +29,7 @@ from sheepdog_store_packs.databases import check_version
 from sheepdog_store_packs.restoring import forget_packs, has_packs
 from sheepdog_store_packs.store import PackedStore
 
-SHEEPDOG_API = (1, 4)
+SHEEPDOG_API = (1, 5)
 
 
 class _Flat(Layout):

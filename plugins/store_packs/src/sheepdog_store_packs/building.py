@@ -244,7 +244,10 @@ class _Builder:
             common = bytes(map(mul, common, map(eq, found, known)))
         for begin, end in marked_runs(common):
             stored = bytearray(sum(map(len, blocks[begin:end])))
-            reading.load(disk, relative, memoryview(stored), first + begin)
+            try:
+                reading.load(disk, relative, memoryview(stored), first + begin)
+            except reading.BadBlock:
+                continue
             for block in range(begin, end):
                 usable = known[block] in (found[block], 0, UNKNOWN)
                 if usable and stored.startswith(blocks[block], (block - begin) << 12):

@@ -94,7 +94,7 @@ def is_foreign(path: str, pack: int) -> bool:
     :raises OSError: it cannot be read.
     """
     with file_io.opened(path, os.O_RDONLY | os.O_NONBLOCK) as fd:
-        header = os.pread(fd, _HEADER.size, 0)
+        header = file_io.read_at(fd, _HEADER.size, 0)
     return any(header) and header != _HEADER.pack(_MAGIC, pack)  # a power loss may have left the header unwritten
 
 

@@ -17,11 +17,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
-from sheepdog.api import TYPE_BITS, Disk, StoreFull, filesystem_of
+from sheepdog.api import TYPE_BITS, Disk, StoreFull, StoreOptions, filesystem_of
 from sheepdog_store_packs import salvage
 from sheepdog_store_packs.changes import BlockChange, Kind
 from sheepdog_store_packs.constants import DIRECTORY_MODE
-from sheepdog_store_packs.importing import SavedChecksums
 from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, lock_number
 from sheepdog_store_packs.layout_table import pack_row
@@ -38,9 +37,7 @@ TABLE_PAGES = 16  # of the index, in one step
 class PackDisk(OpenedDisk):
     """The packs, the log and the index of one disk. Thread-safe under the rule in the module's docstring."""
 
-    def __init__(
-        self, disk: Disk, *, durable: bool, direct: bool, saved_checksums: SavedChecksums | None = None
-    ) -> None:
+    def __init__(self, disk: Disk, options: StoreOptions) -> None:
         self.cache: dict[tuple[int, int, int], Layout] = {}
         """By name. A plain tuple is an equal key, and cheaper to make."""
         self.lost: dict[Name, int] = {}
@@ -58,7 +55,7 @@ class PackDisk(OpenedDisk):
         self._oids: OidFilter | None = None
         self._next_oids: OidFilter | None = None  # while it is being filled
         self._filtering = threading.Lock()
-        super().__init__(disk, durable=durable, direct=direct, saved_checksums=saved_checksums)
+        super().__init__(disk, options)
 
     def _load(self) -> None:
         super()._load()
@@ -102,6 +99,7 @@ class PackDisk(OpenedDisk):
     def rewrite_index(self) -> None:
         """Replaces the index with a new database that has the trusted rows. The disk must be ``stopped``."""
         self.disk.check()
+        salvage.unreadable_file(self.directory)  # this drops SQLite's lock on the files, which are about to be replaced
         with self.index.inspected() as found:
             state = None if found is None else found.state()
             source = found if state is not None and state.commits == self._state.commits else None

@@ -73,10 +73,7 @@ class PackDisks:
                 remove_disk(disk.path)
 
     def _add(self, directory: Disk) -> PackDisk:
-        options = self._options
-        disk = PackDisk(
-            directory, durable=options.durable, direct=options.direct_io, saved_checksums=options.saved_checksums
-        )
+        disk = PackDisk(directory, self._options)
         disk.flush_marks = self._flush_marks
         self._reclaimers[disk], self._importers[disk] = Reclaimer(disk), Importer(disk)
         self.open += (disk,)

@@ -4,8 +4,8 @@ An address is the number of a pack, shifted left by 32 bits, plus an offset in i
 file store, every transfer first checks that the pack's name still leads to the open file, and a pack stays open from a
 write until its flush, so that the flush reports a failed writeback (``filestore.written``).
 
-A pack that is missing, too short, unreadable or outdated is recorded as a *loss*, and raises the disk's alarm. No write
-extends a short pack, because the gap would then read as zeros.
+A pack that is missing, too short or outdated is recorded as a *loss*, and raises the disk's alarm. No write extends a
+short pack, because the gap would then read as zeros. An unreadable block is no loss: the next read tries it again.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from sheepdog.api import (
@@ -36,7 +37,7 @@ from sheepdog.api import (
 )
 from sheepdog_store_packs.alarm import Alarm
 from sheepdog_store_packs.checksums import SideFiles
-from sheepdog_store_packs.constants import BUSY, FILE_MODE, INSIDE, OFFSET_MASK, open_files_max
+from sheepdog_store_packs.constants import BLOCK_BYTES, BUSY, FILE_MODE, INSIDE, OFFSET_MASK, open_files_max
 from sheepdog_store_packs.records import Pack, State
 from sheepdog_store_packs.stamps import STAMP_BYTES, Stamp, pack_numbers, pack_path, read_block, read_stamp
 
@@ -44,7 +45,13 @@ PACK_BYTES = 1 << 30  # a larger slot has a pack of its own
 GROWTH_BYTES = 64 << 20
 ALIGNED_BYTES = 4 << 20  # a slot of a multiple of this size has its checksums in whole pages of the side file
 STREAMED_BYTES_MIN = 256 << 10  # the pages of such a write leave the page cache after its flush
-READ_ERRORS_MAX = 16  # with more, the disk counts as failed
+BAD_PLACES_MAX = 16  # with unreadable blocks in more places, the disk counts as failed
+PLACE_BYTES = 4 << 20
+FILLER = b"sheepdog: this block is unreadable\n".ljust(BLOCK_BYTES, b"?")
+
+
+class Unreadable(Exception):
+    """The disk has failed a read. ``PackFiles.read_blocks`` finds out which blocks that concerns."""
 
 
 class Loss(NamedTuple):
@@ -78,7 +85,7 @@ class PackFiles:
         self._names_lock = threading.Lock()
         self._named = self._names_flushed = 0  # the last pack that was created, and the last one with a durable name
         self._grown = 0  # size of the pack that is being filled
-        self._read_errors = 0
+        self._bad_places: set[int] = set()
         self._closed = False
         self.side = SideFiles(disk, directory)
         """Their checksums."""
@@ -140,7 +147,7 @@ class PackFiles:
             if file is not None and not os.path.samestat(status, os.fstat(file.fd)):
                 raise self._lose(pack, "was replaced")
             if self._seen.get(pack) != (status.st_ino, status.st_mtime_ns):
-                self._check_stamp(pack, read_block(self._directory, pack, known.stamp_at))
+                self._check_stamp(pack, partial(read_block, self._directory, pack, known.stamp_at))
         except OSError as error:
             raise self._unusable(pack, error) from error
         cut = min((loss.begin for loss in self.losses.get(pack, ()) if loss.end == OFFSET_MASK), default=known.length)
@@ -148,7 +155,15 @@ class PackFiles:
             raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
         self._seen[pack] = status.st_ino, status.st_mtime_ns
 
-    def _check_stamp(self, pack: int, block: bytes) -> None:
+    def _check_stamp(self, pack: int, read: Callable[[], bytes]) -> None:
+        """An unreadable stamp passes, and the next one replaces it. The checksums still reveal outdated blocks."""
+        try:
+            block = read()
+        except OSError as error:
+            if not file_io.is_unreadable(error):
+                raise
+            self._disk.check()
+            return
         stamp, version = Stamp.unpack(block, pack), self.packs[pack].version
         if version and (stamp is None or stamp.version < version):
             raise self._lose(pack, "has lost its stamp" if stamp is None else "is an older copy")
@@ -261,7 +276,7 @@ class PackFiles:
                 self._check(pack)  # the write would hide that
                 if at:
                     raise StoreFull(f"{self.path(pack)} is too short for its stamp")
-            self._check_stamp(pack, os.pread(file.fd, STAMP_BYTES, at))
+            self._check_stamp(pack, partial(file_io.read_at, file.fd, STAMP_BYTES, at))
             stamp = Stamp(version or self.packs[pack].version, self.commits)
             file_io.write_all(file.fd, memoryview(stamp.pack(pack)), at)
         return file
@@ -433,10 +448,14 @@ class PackFiles:
                 if not (direct and file_io.write_direct(self.path(pack), data, offset, durable=False)):
                     file_io.write_all(file.fd, data, offset)
         except OSError as error:
+            if len(data) & INSIDE and file_io.is_unreadable(error):
+                # The kernel has tried to read the rest of the shard's last block, which is not in use.
+                return self.write(address, memoryview(bytes(data) + bytes(-len(data) & INSIDE)))
             raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
         if len(data) >= STREAMED_BYTES_MIN:
             self._streamed.setdefault(pack, []).append((offset, len(data)))
         self._dirty.setdefault(pack, file)
+        return None
 
     def write_many(self, parts: Sequence[tuple[int, Buffer]]) -> None:
         """Writes each (address, data) in order. It leaves out what lies in a lost part of a pack."""
@@ -456,6 +475,7 @@ class PackFiles:
         return any(loss.end == OFFSET_MASK and loss.begin < end for loss in self.losses.get(address >> 32, ()))
 
     def read(self, address: int, buffer: memoryview) -> None:
+        """:raises Unreadable: the buffer may have any content."""
         pack, offset = address >> 32, address & OFFSET_MASK
         try:
             file = self._checked(pack, offset + len(buffer))
@@ -464,12 +484,25 @@ class PackFiles:
             if count is None:
                 count = file_io.read_all(file.fd, buffer, offset)
         except OSError as error:
-            self._read_errors += error.errno not in BUSY
-            if error.errno in BUSY or self._read_errors > READ_ERRORS_MAX:
-                raise self._disk.trouble(error, f"reading {self.path(pack)}") from error
-            raise self._lose(pack, f"cannot be read: {error.strerror}", offset, offset + len(buffer)) from error
+            if file_io.is_unreadable(error):
+                raise Unreadable from error
+            raise self._disk.trouble(error, f"reading {self.path(pack)}") from error
         if count < len(buffer):
             raise self._lose(pack, "is too short", offset + count & ~INSIDE)
+
+    def read_blocks(self, address: int, buffer: memoryview) -> list[int]:
+        """A slow ``read`` that puts ``FILLER`` into the unreadable blocks, and returns their numbers in the buffer."""
+        pack, offset = address >> 32, address & OFFSET_MASK
+        self._disk.check()
+        with self._errors(f"reading {self.path(pack)}"):
+            self._checked(pack, offset + len(buffer))
+            bad = [at - offset for at in file_io.read_blocks(self.path(pack), buffer, offset)]
+            self._bad_places.update((address + at) // PLACE_BYTES for at in bad)
+            if len(self._bad_places) > BAD_PLACES_MAX:
+                raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} in {len(self._bad_places)} places")
+        for at in bad:
+            buffer[at : at + BLOCK_BYTES] = FILLER[: len(buffer) - at]
+        return [at >> 12 for at in bad]
 
     def read_cached(self, address: int, buffer: memoryview) -> bool:
         """Whether the page cache has filled the buffer. If not, the kernel may have begun to read ahead."""
@@ -490,6 +523,7 @@ class PackFiles:
         """Fills ranges of the buffer, in order. Returns false only without ``wait``, if the page cache lacks something.
 
         :param parts: an address, and the begin and end of its range.
+        :raises Unreadable: as ``read``.
         """
         opened = self._open.get
         native_parts = tuple(

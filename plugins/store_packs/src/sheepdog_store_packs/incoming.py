@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 from array import array
@@ -86,7 +85,7 @@ class IncomingShard(Incoming):
             assert self._file is not None, "a length stands for bytes in the file"
             for at in range(offset, offset + piece, PART_BYTES):
                 try:
-                    yield at, memoryview(os.pread(self._file.fileno(), min(PART_BYTES, offset + piece - at), at))
+                    yield at, memoryview(file_io.read_at(self._file.fileno(), min(PART_BYTES, offset + piece - at), at))
                 except OSError as error:
                     raise self._disk.trouble(error, "receiving a shard") from error
 

@@ -170,12 +170,14 @@ class WriteLog:
         staging = self._staging if total <= STAGING_BYTES else mmap.mmap(-1, total)
         staging.seek(0)
         write = staging.write
-        write(RECORD.pack(0, number + 1, end, length, marked))
+        write(head := RECORD.pack(0, number + 1, end, length, marked))
         for part in parts:
             write(part)
         write(_ZEROS[: padded - length])
         if ahead:
             write(_ZEROS[:ahead])
+        if padded - length >= ALIGNMENT:  # a trace of the record that outlasts the loss of its first sector
+            staging[padded - ALIGNMENT : padded - ALIGNMENT + RECORD.size] = head
         view = memoryview(staging)
         CHECK.pack_into(staging, 0, xxh3_64_intdigest(view[CHECK.size : length], self.header.salt))
         file_io.write_buffered_if_refused(self._file.fd, view[:total], HEADER_BYTES + at)
@@ -188,7 +190,14 @@ class WriteLog:
 
     def _write_end(self, *, durable: bool) -> None:
         def write() -> None:
-            os.pwrite(self._end_file.fd, pack_end(self.header.salt, self.position.number), 0)
+            content = pack_end(self.header.salt, self.position.number)
+            try:
+                os.pwrite(self._end_file.fd, content, 0)
+            except OSError as error:
+                if not file_io.is_unreadable(error):
+                    raise
+                os.ftruncate(self._end_file.fd, 0)  # the kernel then need not read the rest of the block
+                os.pwrite(self._end_file.fd, content, 0)
 
         if durable:
             Reserve(self._directory).use(write)

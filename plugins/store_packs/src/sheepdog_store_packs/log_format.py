@@ -5,7 +5,9 @@ it takes effect as a whole or not at all. The header names the first record that
 on a random salt, so neither a guest's data nor an earlier log can pass for a record.
 
 A log that has lost its last records would look like one that ends earlier. The file ``log.end`` therefore has the
-number of the last durable record. It needs no flush, because a lower number only weakens the check.
+number of the last durable record. It is not flushed, so after a power loss it may not vouch for the last records. If
+the one behind the last intact record has left a trace, the log is *torn*: that record was interrupted, or it was
+acknowledged and is damaged. If an unreadable block may hide that record, the log counts as damaged.
 """
 
 from __future__ import annotations
@@ -14,23 +16,23 @@ import os
 import secrets
 import struct
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import count
 from struct import Struct
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from sheepdog.api import Buffer
+from sheepdog.api import Buffer, file_io
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
-from sheepdog_store_packs.constants import BUSY, block_count
+from sheepdog_store_packs.constants import BLOCK_BYTES, BUSY, block_count
 from sheepdog_store_packs.layout import Name, Row
 from sheepdog_store_packs.records import Slot
 
 FILE, END_FILE = "log", "log.end"
 HEADER_BYTES = 4096
 ALIGNMENT = 512  # of every record
-READ_BYTES = 1 << 20
 
 RECORD = Struct("<QQQII")  # checksum of the rest, number, ``Batch.end``, length, whether the marks were flushed before
 CHECK = Struct("<Q")
@@ -45,7 +47,6 @@ _NAME = Struct("<BQhq")
 _ROW = Struct("<5q?HI")  # the numbers of a ``Row``, and the lengths of its slots and layers
 _SLOT_ROW = Struct("<Bqqq?q")
 _PAIR = Struct("<Bqq")
-_ZEROS = bytes(READ_BYTES)
 
 
 class Header(NamedTuple):
@@ -175,6 +176,8 @@ class LogContent(NamedTuple):
     """Those that are needed and intact, in order."""
     damage: str = ""
     """Why acknowledged changes may be missing; empty if none are."""
+    is_torn: bool = False
+    """A further record is not intact. It was probably never acknowledged, but nothing on this disk proves that."""
 
 
 def read_log(directory: str) -> LogContent:
@@ -182,56 +185,80 @@ def read_log(directory: str) -> LogContent:
 
     :raises OSError: the host is short of memory or descriptors.
     """
-    path, end_path, end = f"{directory}/{FILE}", f"{directory}/{END_FILE}", b""
+    path, end_path = f"{directory}/{FILE}", f"{directory}/{END_FILE}"
+    end = _read_end(end_path)  # first, so that it is not ahead of a running node's log
     try:
-        end = _read_start(end_path, 2 * CHECK.size)  # first, so that it is not ahead of a running node's log
-        if (header := Header.unpack(_read_start(path, HEADER_BYTES))) is None:
-            return LogContent(damage=f"{path} {'has lost its header' if os.path.lexists(path) else 'is missing'}")
-        with open(path, "rb", buffering=0) as file:
-            records = tuple(sorted(_records(file.fileno(), header), key=lambda record: record.number))
+        content = file_io.read_content(path)
     except OSError as error:
         if error.errno in BUSY:
             raise
-        return LogContent(damage=f"{path} cannot be read: {error.strerror}")
+        state = f"cannot be read: {error.strerror}" if os.path.lexists(path) else "is missing"
+        return LogContent(damage=f"{path} {state}")
+    unreadable = f"{path} has blocks that cannot be read" if content.unreadable else ""
+    if (header := Header.unpack(bytes(content.data[:HEADER_BYTES]))) is None:
+        return LogContent(damage=unreadable or f"{path} has lost its header")
+    records = tuple(sorted(_records(content.data, header), key=lambda record: record.number))
     needed = int.from_bytes(end[: CHECK.size], "little")
     if end != pack_end(header.salt, needed):
-        state = "damaged" if os.path.lexists(end_path) else "missing"
+        state = "damaged or unreadable" if os.path.lexists(end_path) else "missing"
         return LogContent(header, records, f"{end_path} is {state}, so the log may lack writes")
-    last = max(needed, records[-1].number if records else 0)
-    whole = len(records) >= last - header.first + 1
-    return LogContent(header, records, "" if whole else f"{path} lacks acknowledged writes")
+    last = max(needed, records[-1].number if records else header.first - 1)
+    if len(records) < last - header.first + 1:
+        return LogContent(header, records, unreadable or f"{path} lacks acknowledged writes")
+    traces = list(_traces(content.data, header.salt, last + 1))
+    hidden = any(content.lacks(*place) for place in (*traces, *_next_places(records, len(content.data))))
+    return LogContent(header, records, unreadable if hidden else "", bool(traces))
 
 
-def _read_start(path: str, length: int) -> bytes:
-    """Empty if the file cannot be read."""
+def _read_end(path: str) -> bytes:
+    """Empty if the file cannot be opened."""
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            return os.pread(fd, length, 0)
-        finally:
-            os.close(fd)
+        return bytes(file_io.read_content(path).data[: 2 * CHECK.size])
     except OSError as error:
         if error.errno in BUSY:
             raise
         return b""
 
 
-def _records(fd: int, header: Header) -> Iterator[Record]:
+def _numbers(log: memoryview) -> Iterator[tuple[int, int]]:
+    """Each place where a record can begin, with the number that it would have."""
+    words = log[: len(log) & -ALIGNMENT].cast("Q")
+    return zip(count(0, ALIGNMENT), words[1 :: ALIGNMENT // 8])
+
+
+def _records(log: memoryview, header: Header) -> Iterator[Record]:
     """Searches the whole file, so that a damaged record does not hide those after it."""
-    size = os.fstat(fd).st_size
-    wanted, found = range(header.first, header.first + size // ALIGNMENT), set[int]()
-    for start in range(0, size, READ_BYTES):
-        part = os.pread(fd, READ_BYTES, start)
-        if _ZEROS.startswith(part):
+    wanted, found = range(header.first, header.first + len(log) // ALIGNMENT), set[int]()
+    for at, number in _numbers(log):
+        if number not in wanted or number in found:
             continue
-        words = memoryview(part)[: len(part) & -ALIGNMENT].cast("Q")
-        for index, number in enumerate(words[1 :: ALIGNMENT // 8]):
-            if number not in wanted or number in found:
-                continue
-            check, _, end, length, marked = RECORD.unpack_from(part, index * ALIGNMENT)
-            at = start + index * ALIGNMENT
-            raw = os.pread(fd, length, at) if RECORD.size <= length <= size - at else b""
-            if raw and check == xxh3_64_intdigest(memoryview(raw)[CHECK.size :], header.salt):
-                with suppress(struct.error, ValueError):
-                    yield Record(number, at, length, bool(marked), _unpack_batch(raw[RECORD.size :], number, end))
-                    found.add(number)
+        check, _, end, length, marked = RECORD.unpack_from(log, at)
+        raw = log[at : at + length]
+        if RECORD.size <= length == len(raw) and check == xxh3_64_intdigest(raw[CHECK.size :], header.salt):
+            with suppress(struct.error, ValueError):
+                yield Record(number, at, length, bool(marked), _unpack_batch(bytes(raw[RECORD.size :]), number, end))
+                found.add(number)
+
+
+def _traces(log: memoryview, salt: int, wanted: int) -> Iterator[tuple[int, int]]:
+    """The ranges (begin, end) of the heads with that number, and of a record in which only that number is wrong."""
+    for at, number in _numbers(log):
+        wrong = number ^ wanted
+        if number and at >= HEADER_BYTES and wrong <= (wrong & -wrong) * 255:  # in at most 8 neighbouring bits
+            check, _, _, length, marked = RECORD.unpack_from(log, at)
+            rest = log[at + 2 * CHECK.size : at + length]
+            if number == wanted:
+                is_trace = RECORD.size < length <= len(log) or marked <= 1 <= check >> 32
+            else:
+                is_trace = marked <= 1 and check == xxh3_64_intdigest(CHECK.pack(wanted) + rest, salt)
+            if is_trace:
+                yield at, at + max(length, RECORD.size)
+
+
+def _next_places(records: Sequence[Record], size: int) -> list[tuple[int, int]]:
+    """The ranges (begin, end) in which the record after these would begin."""
+    if not records:
+        return [(0, size)]
+    end = records[-1].at + records[-1].length
+    starts = (HEADER_BYTES, end + -end % ALIGNMENT, end + -end % BLOCK_BYTES)
+    return [(at, at + RECORD.size) for at in starts]

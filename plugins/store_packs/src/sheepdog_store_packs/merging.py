@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from sheepdog.api import StoreFull, is_overlay
-from sheepdog_store_packs import writing
+from sheepdog_store_packs import reading, writing
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, lock_number, marked_runs
 
@@ -43,8 +43,9 @@ def merge(disk: PackDisk, members: Mapping[Name, Layout], placement_oid: Callabl
         return 0
     moving = newest.layers.translate(bytes(layer in shared for layer in range(256)))
     try:
+        reading.load(disk, newest, memoryview(bytearray(newest.size)), 0)  # an unreadable block may return where it is
         slot = _copy(disk, name, newest, moving)
-    except StoreFull:
+    except (StoreFull, reading.BadBlock):
         return 0
     merged = {one: _redirected(layout, newest, moving, slot) for one, layout in members.items()}
     with disk.lock:

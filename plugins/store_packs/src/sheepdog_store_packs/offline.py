@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 
-from sheepdog.api import ShardContent, ShardKey, ShardVersion, StoppedDisk, Trust
+from sheepdog.api import ShardContent, ShardKey, ShardVersion, StoppedDisk, Trust, file_io
 from sheepdog_store_packs import importing, replay, salvage
 from sheepdog_store_packs.changes import Batch
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, is_foreign, position_of, side_path
@@ -113,8 +113,8 @@ class PackedDisk(StoppedDisk):
         raw, path = b"", side_path(self._directory, address >> 32)
         with suppress(OSError):
             if self._has_checksums and not is_foreign(path, address >> 32):
-                with open(path, "rb", buffering=0) as file:
-                    raw = os.pread(file.fileno(), 4 * count, position_of(address))
+                with open(path, "rb") as file:
+                    raw = file_io.read_at(file.fileno(), 4 * count, position_of(address))
         return array("I", raw[: len(raw) & -4].ljust(4 * count, b"\0"))
 
     @cached_property

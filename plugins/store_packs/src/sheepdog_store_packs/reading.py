@@ -3,18 +3,23 @@
 Without the family's lock, a read may overlap a change. The caller then repeats it under the lock if a block seems
 corrupt, or if blocks may have been freed meanwhile. A function with ``wait=False`` returns ``None`` if the page cache
 lacks something.
+
+An unreadable block counts as a corrupt one, for as long as the disk fails to read it.
 """
 
 from __future__ import annotations
 
 from array import array
+from enum import Enum, auto
+from functools import partial
 
-from sheepdog.api import sum_of
+from sheepdog.api import file_io, sum_of
 from sheepdog_store_packs.blocks import Changes
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of_zeros, mismatches
 from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
 from sheepdog_store_packs.disk import PackDisk
-from sheepdog_store_packs.layout import HOLE, Layout, runs_without
+from sheepdog_store_packs.files import FILLER, Unreadable
+from sheepdog_store_packs.layout import HOLE, Layout, layer_runs, runs_without
 
 _ZEROS = memoryview(bytes(1 << 20))
 
@@ -22,10 +27,23 @@ Runs = list[tuple[int, int, int]]
 
 
 class BadBlock(Exception):
-    """A block differs from its checksum."""
+    """A block differs from its checksum, or is unreadable."""
 
-    def __init__(self, block: int) -> None:
-        super().__init__(f"the block at {block << 12} differs from its checksum")
+    def __init__(self, block: int, fault: str = "differs from its checksum") -> None:
+        super().__init__(f"the block at {block << 12} {fault}")
+
+
+class IfUnreadable(Enum):
+    """What ``load`` does with an unreadable block."""
+
+    RAISE = auto()
+    FILL = auto()
+    """It gets a content that differs from its checksum, even if that is unknown."""
+    GIVE_UP = auto()
+    """The same for a caller that stores the result, which makes the error last. So it is read ``patiently`` first."""
+
+
+RAISE, FILL, GIVE_UP = IfUnreadable
 
 
 def read(
@@ -48,7 +66,7 @@ def read(
         return count
     if count < len(buffer):
         buffer = buffer[:count]
-    sums = load(disk, layout, buffer, offset >> 12, wait=wait)
+    sums = load(disk, layout, buffer, offset >> 12, RAISE if verify else FILL, wait=wait)
     if sums is None:
         return None
     if count <= BLOCK_BYTES:
@@ -59,25 +77,70 @@ def read(
     return count
 
 
-def load(disk: PackDisk, layout: Layout, buffer: memoryview, first: int, *, wait: bool = True) -> array[int] | None:
-    """Fills the buffer with whole blocks from ``first`` on, and returns their checksums. Verifies nothing."""
+def load(
+    disk: PackDisk,
+    layout: Layout,
+    buffer: memoryview,
+    first: int,
+    unreadable: IfUnreadable = RAISE,
+    *,
+    wait: bool = True,
+) -> array[int] | None:
+    """Fills the buffer with whole blocks from ``first`` on, and returns their checksums. Verifies nothing.
+
+    :raises BadBlock: with ``RAISE``, for the first unreadable one.
+    """
     layers, files, blocks = layout.layers[first : first + block_count(len(buffer))], disk.files, disk.blocks
-    if layers.count(layer := layers[0]) < len(layers):
-        return _load_layers(disk, layout, buffer, first, layers, wait)
-    if layer == HOLE:
-        _zero(buffer)
-        return checksums_of_zeros(len(buffer))
-    slot = layout.slots[layer]
-    changes = blocks.unapplied.get(slot, ())
-    if (sums := blocks.checksums(slot, first, first + len(layers), changes, wait=wait)) is None:
-        return None
-    if wait:
-        files.read(slot + (first << 12), buffer)
-    elif not files.read_cached(slot + (first << 12), buffer):
-        return None
+    try:
+        if layers.count(layer := layers[0]) < len(layers):
+            return _load_layers(disk, layout, buffer, first, layers, wait)
+        if layer == HOLE:
+            _zero(buffer)
+            return checksums_of_zeros(len(buffer))
+        slot = layout.slots[layer]
+        changes = blocks.unapplied.get(slot, ())
+        if (sums := blocks.checksums(slot, first, first + len(layers), changes, wait=wait)) is None:
+            return None
+        if wait:
+            files.read(slot + (first << 12), buffer)
+        elif not files.read_cached(slot + (first << 12), buffer):
+            return None
+    except Unreadable:
+        return _load_readable(disk, layout, buffer, first, layers, unreadable)
     if changes:
         _add_held(buffer, first, 0, len(layers), changes)
     return sums
+
+
+def _load_readable(
+    disk: PackDisk, layout: Layout, buffer: memoryview, first: int, layers: bytearray, unreadable: IfUnreadable
+) -> array[int]:
+    """``load`` after a read error."""
+    runs, changes = list(layer_runs(layers)), _changes_of(disk, layout, layers)
+    sums = _checksums(disk, layout, first, len(buffer), layers, runs, changes, True)
+    assert sums is not None, "a read that waits has a result"
+    attempt = partial(_read_by_block, disk, layout, buffer, first, runs, changes)
+    for block in file_io.patiently(attempt, bool) if unreadable is GIVE_UP else attempt():
+        if unreadable is RAISE:
+            raise BadBlock(first + block, f"cannot be read from {disk.files.path(layout.slots[layers[block]] >> 32)}")
+        if sums[block] in (0, UNKNOWN):
+            sums[block] = sum_of(buffer[block << 12 : block + 1 << 12]) ^ 0xAAAAAAAA
+    return sums
+
+
+def _read_by_block(
+    disk: PackDisk, layout: Layout, buffer: memoryview, first: int, runs: Runs, changes: dict[int, Changes]
+) -> list[int]:
+    """Returns the blocks of the buffer that neither the packs nor the held data have filled."""
+    bad: list[int] = []
+    for begin, end, layer in runs:
+        if layer == HOLE:
+            _zero(buffer[begin << 12 : end << 12])
+        else:
+            address = layout.slots[layer] + (first + begin << 12)
+            bad += (begin + block for block in disk.files.read_blocks(address, buffer[begin << 12 : end << 12]))
+            _add_held(buffer, first, begin, end, changes[layer])
+    return [block for block in bad if FILLER.startswith(buffer[block << 12 : block + 1 << 12])]
 
 
 def _load_layers(

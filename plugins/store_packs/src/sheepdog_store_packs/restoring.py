@@ -14,6 +14,7 @@ import re
 from array import array
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from sheepdog.api import (
@@ -23,6 +24,7 @@ from sheepdog.api import (
     StoreDamaged,
     StoreError,
     StoreFull,
+    StoreOptions,
     boot_id,
     check_access,
     file_io,
@@ -36,8 +38,8 @@ from sheepdog_store_packs.blocks import Blocks
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
 from sheepdog_store_packs.commits import LoggedDisk
 from sheepdog_store_packs.constants import DIRECTORY_MODE, PACKS, block_count
-from sheepdog_store_packs.files import PackFiles
-from sheepdog_store_packs.importing import SavedChecksums, SavedRecords
+from sheepdog_store_packs.files import PackFiles, Unreadable
+from sheepdog_store_packs.importing import SavedRecords
 from sheepdog_store_packs.index import FILE, Index
 from sheepdog_store_packs.layout import Layout, runs_of
 from sheepdog_store_packs.log import WriteLog
@@ -94,16 +96,16 @@ def examine_log(directory: str, index_format: int, commits: int) -> tuple[LogCon
 class OpenedDisk(LoggedDisk):
     """The part of ``PackDisk`` that opens and closes it."""
 
-    def __init__(self, disk: Disk, *, durable: bool, direct: bool, saved_checksums: SavedChecksums | None) -> None:
+    def __init__(self, disk: Disk, options: StoreOptions) -> None:
         """Opens or creates the packs of the disk. Damage leaves the alarm raised.
 
         :raises StoreError: the disk cannot be used.
-        :raises ConfigError: a file is inaccessible, the index has a newer format, or there is no space to start.
+        :raises ConfigError: a file is inaccessible, the index has a newer format, or there is no space to start. Also
+            as ``StoreOptions.before_loss``.
         """
-        super().__init__(disk, durable=durable)
-        self._direct = direct
-        self._saved_checksums = saved_checksums
-        self._boot = b"" if durable else boot_id().encode()
+        super().__init__(disk, durable=options.durable)
+        self._options = options
+        self._boot = b"" if options.durable else boot_id().encode()
         self.saved: SavedRecords | None = None
         """The checksums of an earlier release, until they are imported."""
         self.unmarked: set[int] = set()
@@ -115,6 +117,7 @@ class OpenedDisk(LoggedDisk):
         except StoreDamaged:
             fault, self.alarm = self.alarm.about_index.partition(" is damaged: ")[2], Alarm()
             self._open(verify=True, fault=fault)
+        self._options = replace(options, before_loss=None, log_torn=None)
         self.index.reserve.fill()
 
     def _open(self, *, verify: bool, fault: str = "") -> None:
@@ -122,7 +125,14 @@ class OpenedDisk(LoggedDisk):
         try:
             os.makedirs(directory, DIRECTORY_MODE, exist_ok=True)
             expected = attribute_of(disk.path) is not None
-            prepare = partial(salvage.prepare, directory, expected=expected, verify=verify, fault=fault)
+            prepare = partial(
+                salvage.prepare,
+                directory,
+                expected=expected,
+                verify=verify,
+                fault=fault,
+                before_loss=self._options.before_loss,
+            )
             self.verified = Reserve(directory).use(prepare)
             """The whole index has been verified since the start."""
             file_io.sync_directory(directory)
@@ -152,7 +162,11 @@ class OpenedDisk(LoggedDisk):
         """The families whose blocks must not be freed, because the index has lost rows of them."""
         try:
             left, has_checksums = examine_log(self.directory, self.index.format(), state.commits)
+            if left.is_torn and not left.damage and self._options.log_torn is not None:
+                self._options.log_torn()
             if left.damage:
+                if self._options.before_loss is not None:
+                    self._options.before_loss(left.damage)
                 logger.error("%s; the node replays only the data that is left, and other hosts repair it", left.damage)
                 salvage.keep_log(self.directory, left.damage, [f"{self.directory}/{log_format.FILE}"])
             rows = self._restore_rows(Batch() if left.damage else replay.rows_of(left.records))
@@ -175,7 +189,7 @@ class OpenedDisk(LoggedDisk):
         index, pending = self.index, self.pending
         known, end = index.packs(), max(rows.end, self._state.end)
         self.files = files = PackFiles(
-            self.disk, self.directory, self.alarm, self._state._replace(end=end), known, direct=self._direct
+            self.disk, self.directory, self.alarm, self._state._replace(end=end), known, direct=self._options.direct_io
         )
         self.blocks = Blocks(files)
         self._lengths = {pack: one.length for pack, one in known.items()}
@@ -210,7 +224,7 @@ class OpenedDisk(LoggedDisk):
                 side.reserve(pack, length)
             side.flush()
         if (header is not None and header.importing and side.covers(committed)) if valid else has_shards:
-            self.saved = SavedRecords(self.directory, self._saved_checksums)
+            self.saved = SavedRecords(self.directory, self._options.saved_checksums)
         else:
             importing.remove_database(self.directory)
 
@@ -241,7 +255,10 @@ class OpenedDisk(LoggedDisk):
         content = memoryview(bytearray(length))
         if self.files.has_slot(address):
             with suppress(StoreDamaged):
-                self.files.read(address, content)
+                try:
+                    self.files.read(address, content)
+                except Unreadable:
+                    self.files.read_blocks(address, content)
         sums = self.files.side.read(address, block_count(length), wait=True)
         assert sums is not None, "a read that waits has a result"
         return content, sums

@@ -7,8 +7,10 @@ extents. That is safe across a power loss, because btrfs never overwrites in pla
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 from sheepdog_store_packs.disk import PackDisk
+from sheepdog_store_packs.files import Unreadable
 from sheepdog_store_packs.records import Slot
 
 PART_BYTES = 1 << 20
@@ -29,8 +31,9 @@ def rewrite_punched(disk: PackDisk, slots: Mapping[int, Slot]) -> int:
         for begin, end in ranges:
             for offset in range(begin, end, PART_BYTES):
                 buffer = memoryview(bytearray(min(PART_BYTES, end - offset)))
-                files.read(at + offset, buffer)
-                files.write(at + offset, buffer)
+                with suppress(Unreadable):
+                    files.read(at + offset, buffer)
+                    files.write(at + offset, buffer)
         disk.punched.pop(at, None)
         written += stored >> 12
     return written

@@ -15,11 +15,11 @@ import re
 import shutil
 import sqlite3
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, Reserve, is_inaccessible, remove_path, sync_directory
+from sheepdog.api import ConfigError, Reserve, file_io, is_inaccessible, remove_path, sync_directory
 from sheepdog_store_packs import inspection, log_format, records
 from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import full_as_oserror, open_database
@@ -38,12 +38,15 @@ OUTDATED = "outdated"  # an empty file, from the loss of a log until the node ha
 _UNFINISHED, _FINISHED = "index.tmp", "index.new"
 
 
-def prepare(directory: str, *, expected: bool, verify: bool, fault: str = "") -> bool:
+def prepare(
+    directory: str, *, expected: bool, verify: bool, fault: str = "", before_loss: Callable[[str], None] | None = None
+) -> bool:
     """Gives the directory a current index of the present format. Returns whether all of it has been verified.
 
     :param expected: the disk has had an index.
     :param verify: verifies a large index too.
     :param fault: what is known to be wrong with it. Reading may not reveal that.
+    :param before_loss: as in ``StoreOptions``.
     :raises OSError: the disk fails, or has no space for a new index.
     :raises ConfigError: the index has a newer format.
     """
@@ -54,17 +57,23 @@ def prepare(directory: str, *, expected: bool, verify: bool, fault: str = "") ->
         lost = expected or bool(pack_numbers(directory))
         rewrite(directory, None, f"{path} is missing" if lost else "")
         return True
+    if not fault:
+        with _inspected(path) as found:
+            if found is not None and not why_unusable(directory, found) and found.checked:
+                if not verify and os.path.getsize(path) > VERIFIED_AT_START_BYTES:
+                    return False
+                if not found.fault():
+                    return True
+    if (unreadable := unreadable_file(directory)) and before_loss is not None:
+        before_loss(f"{unreadable} has blocks that cannot be read")
     for attempt in attempts(path):
         with attempt as found:
             why = why_unusable(directory, found)
             fault = fault or why
             if found is None or why:
                 continue
-            if found.checked and not fault:
-                if not verify and os.path.getsize(path) > VERIFIED_AT_START_BYTES:
-                    return False
-                if not (fault := found.fault()):
-                    return True
+            if found.checked and not fault and not (fault := found.fault()):
+                return True
             if not fault:
                 logger.info("adding checksums to %s", path)
             rewrite(directory, found, f"{path} is damaged: {fault}" if fault else "")
@@ -72,6 +81,18 @@ def prepare(directory: str, *, expected: bool, verify: bool, fault: str = "") ->
     else:
         rewrite(directory, None, f"{path} is damaged: {fault}")
     return True
+
+
+def unreadable_file(directory: str) -> str:
+    """A file of the index that has unreadable blocks, or nothing. SQLite reports those as it reports damage.
+
+    It waits for a passing error to end, and leaves the files in the page cache for the next attempt.
+    """
+    for path in (os.path.join(directory, FILE + suffix) for suffix in ("", LOG)):
+        with suppress(OSError):
+            if file_io.read_content(path).unreadable:
+                return path
+    return ""
 
 
 def attempts(path: str) -> Iterator[AbstractContextManager[Inspection | None]]:

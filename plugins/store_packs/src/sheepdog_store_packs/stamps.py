@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from sheepdog.api import file_io
+
 STAMP_BYTES = 4096
 SUFFIX = ".pack"
 _MAGIC = b"SDPACK1\n"
@@ -64,7 +66,7 @@ def read_block(directory: str, number: int, at: int) -> bytes:
     """
     fd = os.open(pack_path(directory, number), os.O_RDONLY | os.O_NONBLOCK)
     try:
-        return os.pread(fd, STAMP_BYTES, at)
+        return file_io.read_at(fd, STAMP_BYTES, at)
     finally:
         os.close(fd)
 

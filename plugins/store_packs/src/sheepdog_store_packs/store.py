@@ -117,12 +117,15 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
     def _copy(self, source: ShardKey, target: Incoming) -> array[int] | None:
         """Writes the stored blocks of a live shard to ``target``, and returns the checksums of all blocks."""
         with self._locked(Name(*source)) as (disk, layout):
+            sums = reading.all_checksums(disk, layout)
             for begin, length in byte_ranges(marked_runs(layout.layers), layout.size):
                 for at in range(begin, begin + length, building.PART_BYTES):
                     part = memoryview(bytearray(min(building.PART_BYTES, begin + length - at)))
-                    reading.load(disk, layout, part, at >> 12)
+                    found = reading.load(disk, layout, part, at >> 12, reading.GIVE_UP)
+                    assert found is not None, "a read that waits has a result"
+                    sums[at >> 12 : (at >> 12) + len(found)] = found
                     target.write(part, offset_bytes=at)
-            return reading.all_checksums(disk, layout)
+            return sums
 
     def can_share(self, key: ShardKey, source: ShardKey) -> bool:
         found, home = self._disks.find(Name(*source)), self._disks.home_path

@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from sheepdog.api import file_io
 from sheepdog_store_packs import checksums, index, log_format, records, replay, stamps
 from sheepdog_store_packs.constants import OFFSET_MASK, PACKS
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
@@ -43,7 +44,7 @@ class PackedShard(NamedTuple):
             if layer != HOLE:
                 path, offset = self.place(first << 12)
                 with path.open("rb") as file:
-                    os.preadv(file.fileno(), [memoryview(content)[first << 12 : end << 12]], offset)
+                    file_io.read_all(file.fileno(), memoryview(content)[first << 12 : end << 12], offset)
         return bytes(content)
 
     def overwrite(self, data: bytes, offset: int) -> None:

@@ -18,28 +18,34 @@ PART_BYTES = 1 << 20
 IMPORTED_AT_ONCE = 1024  # shards in one step
 
 
-def parts(disk: PackDisk, layout: Layout) -> Iterator[tuple[int, memoryview, array[int]]]:
+def parts(
+    disk: PackDisk, layout: Layout, unreadable: reading.IfUnreadable
+) -> Iterator[tuple[int, memoryview, array[int]]]:
     """The first block, the unverified content and the checksums of each part. A part is valid until the next one."""
     buffer = memoryview(bytearray(min(layout.size, PART_BYTES)))
     for at in range(0, layout.size, PART_BYTES):
         content = buffer[: layout.size - at]
-        sums = reading.load(disk, layout, content, at >> 12)
+        sums = reading.load(disk, layout, content, at >> 12, unreadable)
         assert sums is not None, "a read that waits has a result"
         yield at >> 12, content, sums
 
 
 def bad_blocks(disk: PackDisk, layout: Layout) -> dict[int, int]:
     """The checksums of the blocks that differ from them, by block."""
-    return {first + at: sums[at] for first, content, sums in parts(disk, layout) for at in mismatches(content, sums)}
+    found = parts(disk, layout, reading.FILL)
+    return {first + at: sums[at] for first, content, sums in found for at in mismatches(content, sums)}
 
 
 def accept(disk: PackDisk, name: Name, layout: Layout, digest: bytes) -> bool:
     """Gives all blocks the checksums of their content, if the shard has this SHA-1. Returns whether it has."""
     sha1, found, stored = hashlib.sha1(usedforsecurity=False), array("I"), array("I")
-    for _, content, sums in parts(disk, layout):
-        sha1.update(content)
-        found += checksums_of(content)
-        stored += sums
+    try:
+        for _, content, sums in parts(disk, layout, reading.RAISE):
+            sha1.update(content)
+            found += checksums_of(content)
+            stored += sums
+    except reading.BadBlock:
+        return False
     if sha1.digest() != digest:
         return False
     if found != stored:

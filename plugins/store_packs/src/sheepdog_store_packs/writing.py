@@ -140,17 +140,18 @@ def _whole_blocks(
     """
     begin, end = offset & ~INSIDE, offset + len(data)
     wide = memoryview(bytearray(min(end + INSIDE & ~INSIDE, layout.size) - begin))
-    unverified, bad = list[int](), list[int]()
+    unverified, bad, takes_bad = list[int](), list[int](), name.shard != REPLICA or disk.replaying
+    unreadable = reading.GIVE_UP if takes_bad else reading.FILL
     for at in {0, end - 1 - begin & ~INSIDE}:
         block = wide[at : at + BLOCK_BYTES]
         if begin + at < offset or begin + at + len(block) > end:
-            if (found := reading.load(disk, layout, block, begin + at >> 12, wait=wait)) is None:
+            if (found := reading.load(disk, layout, block, begin + at >> 12, unreadable, wait=wait)) is None:
                 return None
             if found[0] == sum_of(block):
                 continue
             if found[0] in (0, UNKNOWN):
                 unverified.append(at >> 12)
-            elif name.shard != REPLICA or disk.replaying:
+            elif takes_bad:
                 bad.append(at >> 12)
             elif wait:
                 raise ShardCorrupt(name.oid, name.shard, str(reading.BadBlock(begin + at >> 12)))
@@ -196,7 +197,7 @@ def copy_blocks(disk: PackDisk, oid: int, source: Layout, marks: bytearray, slot
     for start in range(0, len(marks), COPIED_BLOCKS_MAX):
         if runs := list(marked_runs(marks[start : start + COPIED_BLOCKS_MAX])):
             content = memoryview(bytearray(min(start + runs[-1][1] << 12, source.size) - (start << 12)))
-            sums = reading.load(disk, source, content, start)
+            sums = reading.load(disk, source, content, start, reading.GIVE_UP)
             assert sums is not None, "a read that waits has a result"
             for first, end in runs:
                 piece = content[first << 12 : end << 12]

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from sheepdog.client.nbd import NbdError
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.file_reads import read_all
 from sheepdog_cli.dog.images.qemu import Disk
 from sheepdog_cli.dog.images.streams import CannotRead, Stream
 
@@ -92,12 +93,8 @@ class FileContent(SparseContent):
     def read(self, offset: int, length: int) -> bytearray:
         data = bytearray(length)
         view = memoryview(data)
-        filled = 0
-        while filled < length:
-            count = os.preadv(self._descriptor, [view[filled:]], offset + filled)
-            if not count:
-                raise CannotRead("the file was truncated while it was being read")
-            filled += count
+        if read_all(self._descriptor, view, offset) < length:
+            raise CannotRead("the file was truncated while it was being read")
         return data
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import re
 
+from sheepdog.file_reads import read_at
+
 HEAD_BYTES = 1 << 20
 QCOW2_DATA_FILE = 1 << 2  # among the incompatible features of version 3
 _EXTENT = re.compile(rb'^\s*(?:RW|RDONLY|NOACCESS) [^"\n]*"([^"\n]*)"', re.MULTILINE)
@@ -16,7 +18,7 @@ _EXTENT = re.compile(rb'^\s*(?:RW|RDONLY|NOACCESS) [^"\n]*"([^"\n]*)"', re.MULTI
 
 def opened_with(descriptor: int, kind: str) -> list[str]:
     """The other files that QEMU would open for an image of this format, as words for a message. Empty if none."""
-    head = os.pread(descriptor, HEAD_BYTES, 0)
+    head = read_at(descriptor, HEAD_BYTES, 0)
     if kind == "qcow2" and int.from_bytes(head[4:8], "big") >= 3:
         return ["its data file"] if int.from_bytes(head[72:80], "big") & QCOW2_DATA_FILE else []
     if kind != "vmdk" or head.startswith(b"COWD"):

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import BinaryIO, NamedTuple
 
 from sheepdog.errors import SheepdogError
+from sheepdog.file_reads import read_at
 from sheepdog_cli.dog.images import qemu
 from sheepdog_cli.dog.images.containers import SIGNATURE_BYTES, recognize
 from sheepdog_cli.dog.images.contents import Content, FileContent, ServedContent, StreamContent
@@ -112,7 +113,7 @@ def _of_file(file: BinaryIO, size: int, word: str, how: How, meter: Meter, stack
     descriptor = file.fileno()
     if not size:
         raise CannotRead("it is empty")
-    kind = _kind(os.pread(descriptor, HEAD_BYTES, 0), how) or ("" if how.kind else _by_tail(descriptor, size))
+    kind = _kind(read_at(descriptor, HEAD_BYTES, 0), how) or ("" if how.kind else _by_tail(descriptor, size))
     if kind in MODULES:
         buffered = open(descriptor, "rb", buffering=BUFFER_BYTES, closefd=False)  # noqa: SIM115  as long as the file
         return _of_stream(Stream(buffered), size, how, meter, stack)
@@ -175,7 +176,7 @@ def _kind(head: bytes, how: How) -> str:
 
 def _by_tail(descriptor: int, size: int) -> str:
     """Detects the formats whose signature is in a trailer after the disk."""
-    tail = os.pread(descriptor, TAIL_BYTES, max(size - TAIL_BYTES, 0))
+    tail = read_at(descriptor, TAIL_BYTES, max(size - TAIL_BYTES, 0))
     return next((kind for magic, kind in ((b"conectix", "vpc"), (b"koly", "dmg")) if tail.startswith(magic)), "")
 
 

@@ -82,7 +82,7 @@ class BatchDecoder:
         gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
         of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
         may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
-        read = None if shards is None or shards.gate is not None else shards.store.try_read_into
+        read = None if shards is None or shards.gate or shards.withholds else shards.store.try_read_into
         stats, plain = self._stats.gateway if of_client else self._stats.peer, placer.plain()
         responses: list[Buffer] = []
         first, total = start, 0

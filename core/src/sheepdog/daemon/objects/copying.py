@@ -205,6 +205,9 @@ class Copying:
         if node is None or shards.is_gated(key) or (ours and shards.is_gated(source_key)):
             done(Result.NETWORK_ERROR, None)
             return
+        if ours and shards.withholds is not None and shards.withholds(source_key):
+            done(Result.NETWORK_ERROR, None)
+            return
         shares = shards.creates_in_groups and placement.placed_as == of_source.placed_as
         shards.created(key)
         if shares and (summary or ours) and shards.try_share(key, source_key, placement.shard_bytes, summary):

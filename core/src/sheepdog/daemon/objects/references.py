@@ -154,7 +154,7 @@ class References:
         refs_offset = REFS_OFFSET + 8 * first
         key = ShardKey(oid, REPLICA)
         shards = self._primary.shards
-        if shards.is_gated(key):
+        if shards.is_gated(key) or (shards.withholds is not None and shards.withholds(key)):
             done(Result.NETWORK_ERROR)  # the gate may be open by the time that outdated entries are written back
             return
         store = shards.store
@@ -400,7 +400,7 @@ class References:
             else:
                 ledger_gone()
 
-        if shards.is_gated(key):
+        if shards.is_gated(key) or (shards.withholds is not None and shards.withholds(key)):
             done(Result.NETWORK_ERROR)  # as for a map
         elif shards.lacks(key):
             first_loaded(0, None)

@@ -121,7 +121,7 @@ class Completion:
         self._became_clean(epoch)
         if not self._run.active:
             self.purge_soon(again)
-        self._saved.save_soon()
+        self._saved.end_doubt()
 
     def clear(self) -> None:
         """Forgets what matters only until an epoch is clean: who has finished, who is absent, and what was removed."""

@@ -71,6 +71,7 @@ from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.standby_shards import StandbyShards
 from sheepdog.daemon.recovery.sweep import Sweeper
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -185,7 +186,7 @@ class Recovery:
         self.batches: Batches | None = None
         self._marker: StaleMarker | None = None
         self._record: ChangeRecord | None = None
-        purger = None
+        purger, unproven = None, UnprovenReplicas(shards, placer, shared.divergent)
         if shards is not None:
             self._record = ChangeRecord(state, shards, shared, logs)
             if ask is not None:
@@ -194,7 +195,7 @@ class Recovery:
             self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
             self.resyncer = Resyncer(
                 missing, shared, writer, references, finder, state, placer, shards, executor, batcher, spawn, pace,
-                Patcher(finder, shared, references, executor, self.batches), salvage, inspect_all,
+                Patcher(finder, shared, references, executor, self.batches), salvage, inspect_all, unproven,
             )  # fmt: skip
             self.sweeper = Sweeper(
                 self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn
@@ -213,7 +214,9 @@ class Recovery:
                 state, shared, shards, marker, self._copier, missing, passes, own_ring, ask, executor, clock, spawn
             )
         self._returning = returning = Returning(state, shared, marker, catch_up, writer, executor, own_ring, ask)
-        self._saved = saved = SavedProgress(state, shared, returning, marker, index, self._disks, executor, spawn)
+        self._saved = saved = SavedProgress(
+            state, shared, returning, marker, index, self._disks, executor, spawn, unproven
+        )
         self._planner = planner = Planner(
             state, shared, causes, run, marker, catch_up, lister, missing, references, index, crowding, deferral,
             passes, pace, finder.ring, self._store, executor, clock,

@@ -36,6 +36,7 @@ from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Repair, Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -80,6 +81,7 @@ class Resyncer:
         patcher: Patcher,
         salvage: Salvage | None,
         inspect_all: InspectAll | None,
+        unproven: UnprovenReplicas,
     ) -> None:
         """:param inspect_all: verifies the replicas of an object against their checksums."""
         self._missing = missing
@@ -99,6 +101,7 @@ class Resyncer:
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
         self._inspect_all = inspect_all
+        self._unproven = unproven
 
     def resync(self, oid: int, done: Done) -> None:
         """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
@@ -126,6 +129,7 @@ class Resyncer:
             return Result.OLD_NODE_VER
         if self._shared.removed_here(oid):
             self._shared.divergent.resynced(oid)
+            self._unproven.resynced(oid)
             return 0
         resync = self._resync_replicas if placement.scheme.identical else self._resync_shards
         result = await resync(oid, placement)
@@ -134,6 +138,7 @@ class Resyncer:
         if not result:
             self._shared.divergent.resynced(oid)
             self._shared.resynced(oid)
+            self._unproven.resynced(oid)
         return result
 
     async def repair_by_block(self, oid: int, placement: Placement) -> Repair | None:
@@ -199,6 +204,7 @@ class Resyncer:
                 if replaced:
                     return replaced
                 others = await self._executor.run(compare)
+            self._unproven.resynced(oid)  # also if another node has no room for its copy
             if not others:
                 return 0
             content, reserved = await self._executor.run(lambda: (read(), store.reserved(key)))
@@ -208,7 +214,7 @@ class Resyncer:
         return _first_error(await each({node: partial(push, node) for node in others}))
 
     async def _better(self, oid: int, placement: Placement) -> tuple[NodeId, ...]:
-        """The nodes with a more trustworthy replica than ours, if ours has no checksums.
+        """The nodes with a more trustworthy replica than ours, if ours has no checksums or is ``unproven``.
 
         Each replica has all acknowledged writes, but ours may also have been damaged on its disk. A replica with
         checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces, because
@@ -219,6 +225,9 @@ class Resyncer:
             return ()
         inspections = await self._inspect_all(oid, placement)
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
+        if oid in self._unproven:
+            unverified = (node for node, inspection in inspections.items() if inspection.verdict is Verdict.UNKNOWN)
+            return tuple(node for node in (*right, *unverified) if node != self._state.me.id)
         if not right and not is_sparse(oid) and placement.object_bytes <= PUSH_BYTES_MAX:
             best = best_of(inspections)
             right = tuple(node for node, inspection in inspections.items() if inspection.digest == best)

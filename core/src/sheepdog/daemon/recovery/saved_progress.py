@@ -12,6 +12,7 @@ from sheepdog.daemon.recovery.notes import Progress
 from sheepdog.daemon.recovery.returning import Returning
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 
@@ -34,6 +35,7 @@ class SavedProgress:
     _disks: Callable[[], list[str]]
     _executor: Executor
     _spawn: Spawn
+    _unproven: UnprovenReplicas
 
     def __post_init__(self) -> None:
         self.started = False
@@ -54,6 +56,8 @@ class SavedProgress:
             # The earlier process may have ended before it checked the store against some epochs.
             self._marker.missed(noted.unchecked(state.epoch))
         self.record_disks()
+        noted.unproven = noted.unproven and not self._returning.fresh
+        self._unproven.doubt_all(noted.unproven)
         if crashed and not self._returning.fresh:
             marked = shared.notes.recall()
             shared.divergent.be_cautious(marked)
@@ -66,6 +70,12 @@ class SavedProgress:
         shared = self._shared
         shared.progress = shared.notes.progress = Progress(ctime=self._state.ctime, clean_epoch=1, retired=1)
         self.record_disks()
+        self.end_doubt()
+
+    def end_doubt(self) -> None:
+        """Records that no replica is unproven, and saves the progress in the background."""
+        self._shared.progress.unproven = False
+        self._unproven.doubt_all(False)
         self.save_soon()
 
     def save_soon(self) -> None:

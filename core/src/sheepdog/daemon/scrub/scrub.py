@@ -62,6 +62,7 @@ RETRY_S = 1.0  # until a deferred repair is retried; doubled each time
 RETRY_MAX_S = 60.0
 SAVE_S = 60.0
 REWRITTEN_S = 30.0  # between two checks whether guests have written to unrepairable shards
+REREAD_ROUNDS_MAX = 128  # of those checks between two reads of an unchanged one; the pause doubles up to this
 LIST_MAX = 1000  # the most unrepairable shards that are listed
 
 COMMAND = Struct("<II")  # of a SCRUB request: what to do, MB/s (0: as configured)
@@ -234,7 +235,7 @@ class Scrubber:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._damage.run, lambda: bool(self._queue or self._notes.state.unrepairable))
             tasks.start_soon(self._repair_all)
-            tasks.start_soon(self._unlist_rewritten)
+            tasks.start_soon(self._unlist_intact)
             if self._config.interval_s:
                 tasks.start_soon(self._catch_up)
             while True:
@@ -483,19 +484,22 @@ class Scrubber:
                 await anyio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
 
-    async def _unlist_rewritten(self) -> None:
-        """Takes the shards off the list of unrepairable ones whose bad blocks have been overwritten."""
+    async def _unlist_intact(self) -> None:
+        """Takes the shards off the list of unrepairable ones whose bad blocks are overwritten, or readable again."""
         assert self._shards is not None
-        summaries: dict[ShardKey, int] = {}
+        seen: dict[ShardKey, tuple[int, int]] = {}  # the summary of each, and in how many rounds it has had that
         while True:
             await anyio.sleep(REWRITTEN_S)
             listed = [ShardKey(oid, index) for oid, index, _ in self._notes.state.unrepairable]
-            before, summaries = summaries, {}
+            before, seen = seen, {}
             for key in listed if self._state.thin else ():
                 with suppress(SheepdogError):  # the next pass meets the same error
                     store = self._shards.store
-                    summaries[key] = await self._executor.run(partial(store.summary, key))
-                    if summaries[key] != before.get(key) and (entry := self._listed(key)) is not None:
+                    summary = await self._executor.run(partial(store.summary, key))
+                    former, rounds = before.get(key, (summary, 0))
+                    seen[key] = summary, (rounds := rounds + 1 if summary == former else 1)
+                    is_due = rounds.bit_count() == 1 or not rounds % REREAD_ROUNDS_MAX  # a bad sector is slow to read
+                    if is_due and (entry := self._listed(key)) is not None:
                         await self._executor.run(partial(store.digest, key))  # raises ShardCorrupt
                         self._queue[key] = entry[2]
                         self._queued.set()

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.storage.storedir import FILE_MODE
+from sheepdog.file_reads import read_at
 from sheepdog.model.inert import inert
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import open_or_replace, sync_directory
@@ -78,7 +79,7 @@ def advance_label(path: str, label: Label) -> bool:
     """
     fd = os.open(os.path.join(path, LABEL_FILE), os.O_RDWR | os.O_CLOEXEC)
     try:
-        found = _unpack(os.pread(fd, _LABEL_BYTES_MAX, 0))
+        found = _unpack(read_at(fd, _LABEL_BYTES_MAX, 0))
         if found is None or found.id != label.id or found.generation < label.generation:
             return False
         write_all(fd, memoryview(Label(label.id, label.generation + 1).pack()), 0)

@@ -9,9 +9,9 @@ is overwritten. The rest then belongs to an earlier *use* of the file, and each 
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import logging
-import mmap
 import os
 import struct
 from collections.abc import Iterable, Sequence
@@ -33,9 +33,19 @@ from sheepdog.errors import (
     StoreError,
     StoreFull,
 )
+from sheepdog.file_reads import FileContent, read_content
 from sheepdog.model.ids import inode_oid, is_sparse, object_bytes, vid_of
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
+from sheepdog.model.journal_entry import (
+    REPLICA,
+    UNIT_BYTES,
+    JournalEntry,
+    JournalKind,
+    PlacedEntry,
+    begins_entry,
+    has_one_wrong_bit,
+    scan,
+)
 from sheepdog.model.plural import plural
 from sheepdog.toolkit.directories import remove_path, sync_directory
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
@@ -297,11 +307,9 @@ def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | N
         placed: list[PlacedEntry] = []
         modified_ns = 0
         try:
-            with open(path, "rb") as file:
-                status = os.fstat(file.fileno())
-                if status.st_size:
-                    placed = _in_use(list(scan(memoryview(_contents(file.fileno(), status.st_size)))))
-                    modified_ns = status.st_mtime_ns
+            modified_ns, content = os.stat(path).st_mtime_ns, read_content(path)
+            placed = _in_use(list(scan(content.data)))
+            _check_end(path, content, placed, ends)
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -333,19 +341,22 @@ def _replay_entries(entries: list[JournalEntry], replay: _Replay, left: Left | N
     return replay.run(entries, kept)
 
 
-def _contents(fd: int, size: int) -> mmap.mmap:
-    """All bytes of the file, in a mapping in which zeros take no memory.
+def _check_end(path: str, content: FileContent, placed: Sequence[PlacedEntry], ends: LogEnds | None) -> None:
+    """Examines the place behind the consecutive intact entries, for which the record of the ends may not vouch.
 
-    The file itself is not mapped, because a read error would then kill the process instead of raising an exception.
-
-    :raises OSError: it cannot be read.
+    :raises LogDamaged: an entry there has a wrong bit.
+    :raises OSError: an unreadable block may hide one.
     """
-    made = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)  # reading a page of a shared map would allocate it
-    for at in range(0, size, len(ZEROS)):
-        piece = os.pread(fd, len(ZEROS), at)
-        if piece != ZEROS[: len(piece)]:
-            made[at : at + len(piece)] = piece
-    return made
+    at = 0
+    for one in placed:
+        at += len(one.entry) if one.at == at else 0
+    length = begins_entry(content.data, at, placed[0].entry.use if placed else None)
+    if content.lacks(at, at + max(length, UNIT_BYTES)):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+    if length and ends is not None and ends.wanted():
+        if has_one_wrong_bit(content.data, at):
+            raise LogDamaged(f"{path} has a corrupt entry")
+        ends.is_torn = True
 
 
 def _in_use(placed: Sequence[PlacedEntry]) -> list[PlacedEntry]:

@@ -19,6 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepdog.daemon.storage.manifest import note_log, open_logs
 from sheepdog.errors import ConfigError
+from sheepdog.file_reads import read_content
 from sheepdog.model.journal_entry import PlacedEntry
 from sheepdog.toolkit.directories import remove_path, sync_directory
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
@@ -57,6 +58,8 @@ class LogEnds:
         self._path = os.path.join(directory, name + SUFFIX)
         self._base, self._name = base or directory, name
         self.wanted = wanted
+        self.is_torn = False
+        """The start has found an entry that is not intact, behind those that this record vouches for."""
         self._fd = -1
         self._lock = threading.Lock()
         self._needed, self._obsolete = [0, 0], [0, 0]
@@ -74,8 +77,7 @@ class LogEnds:
             self.elsewhere = listed or self._base
             return
         try:
-            with open(self._path, "rb") as file:
-                data = file.read(_FIELDS.size + _CHECK.size)
+            data = bytes(read_content(self._path).data[: _FIELDS.size + _CHECK.size])
         except OSError as error:
             if is_inaccessible(error):
                 raise inaccessible(error, self._path) from error

@@ -19,6 +19,7 @@ from sheepdog.daemon.storage.identity_files import read_identity
 from sheepdog.daemon.storage.state_logs import read_log
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
+from sheepdog.file_reads import read_content
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 from sheepdog.toolkit.records import read_records
 from sheepdog.toolkit.reserve import Reserve
@@ -98,9 +99,9 @@ def _has_metadata(base: str) -> bool:
     return any(body for data in read_log(base, METADATA) for body, _ in islice(read_records(data), 1))
 
 
-def _is_empty(path: str) -> bool:
+def _is_lost(path: str) -> bool:
     try:
-        return not (os.stat(path).st_size and os.path.isfile(path))
+        return not (os.stat(path).st_size and os.path.isfile(path)) or bool(read_content(path).unreadable)
     except OSError as error:
         if is_inaccessible(error):
             raise inaccessible(error, path) from error
@@ -134,7 +135,7 @@ def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool)
         )
         return True
     for name in NOTES if host.ending == CRASHED else ():
-        if name in files and _is_empty(os.path.join(base, name)):
+        if name in files and _is_lost(os.path.join(base, name)):
             logger.error("%s/%s is lost after a crash; the node compares its objects with other hosts", base, name)
             return True
     return forgotten

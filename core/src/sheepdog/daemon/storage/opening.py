@@ -56,13 +56,16 @@ class LocalStores:
         started_ns: int,
         open_plugin: OpenPlugin,
         mark: Callable[[Iterable[int]], None] = lambda _: None,
+        before_loss: Callable[[str], None] = lambda _: None,
+        log_torn: Callable[[], None] = lambda: None,
     ) -> None:
         """Opens the store of that name as ``first``, and replays the logs into it.
 
         :param disk_config: the config in ``storedir``, or ``None`` before the first format.
         :param started_ns: now, since 1970. Files that another program has changed until now lose their checksums.
         :param mark: durably marks objects whose replicas may differ after a crash (``recovery.notes``).
-        :raises ConfigError: the disks cannot be used, or a log cannot be read.
+        :param before_loss: as in ``StoreOptions``, and so is ``log_torn``.
+        :raises ConfigError: the disks cannot be used, a log cannot be read, or ``before_loss`` has refused.
         """
         logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
         by_disk = config.vnode_mode is VnodeMode.DISK
@@ -88,6 +91,7 @@ class LocalStores:
         storedir.config_written = files.config_written
         self._checksums: Checksums | None = None  # of the last engine that has none of its own
         self._has_lost_log = False
+        self._before_loss, self._log_torn = before_loss, log_torn
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
@@ -162,6 +166,10 @@ class LocalStores:
                     raise LogDamaged(f"the journal in {directory} is not replayed")  # other hosts have those writes
             except LogDamaged as error:
                 damaged[directory, name, ends] = str(error)
+        for reason in damaged.values():
+            self._before_loss(reason)
+        if self._journal_ends.is_torn:
+            self._log_torn()
         for (directory, name, ends), reason in damaged.items():
             logger.error("%s; the node does not replay this log, and other hosts repair what it had", reason)
             self._has_lost_log = True
@@ -195,6 +203,7 @@ class LocalStores:
         return StoreOptions(
             self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable,
             checksummed=self._checksummed, saved_checksums=self._checksum_files.decode,
+            before_loss=None if replacing else self._before_loss, log_torn=self._log_torn,
         )  # fmt: skip
 
     def _checksummed(self, engine: ObjectStore) -> LocalStore:

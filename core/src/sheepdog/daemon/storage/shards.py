@@ -89,6 +89,8 @@ class Shards(ShardQueues):
         self._coded = CodedBatches(self, executor, batcher, clock, spawn, notes.flush, durable=durable)
         self.gate: Callable[[ShardKey], bool] | None = None
         """Recovery closes this gate while some shards may have missed changes. It says which ones those are."""
+        self.withholds: Callable[[ShardKey], bool] | None = None
+        """As ``gate``, for unproven replicas. Those may be changed, but nothing may depend on their content."""
 
     def _use(self, store: LocalStore) -> None:
         self.store = store
@@ -125,6 +127,9 @@ class Shards(ShardQueues):
         :param to_send: the bytes are for the answer to a request, and for nothing else.
         """
         if self.gate is not None and self._gated(key, done):
+            return
+        if self.withholds is not None and self.withholds(key):
+            done(Result.NETWORK_ERROR, None)
             return
         if length < THREAD_READ_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
             self._read(key, offset, new_buffer(length), done)

@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from sheepdog.file_reads import read_content
 from sheepdog.toolkit.directories import remove_path
 from sheepdog.toolkit.state_files import COPIES, write_copy, write_state_file
 
@@ -25,11 +26,15 @@ def read_log(base: str, name: str) -> list[bytes]:
     found = []
     for path in _paths(base, name):
         try:
-            found.append(path.read_bytes())
+            content = read_content(path)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             logger.error("cannot read %s: %s", path, error.strerror)
+            continue
+        if content.unreadable:  # their zeros count as damaged records
+            logger.error("%s has blocks that cannot be read", path)
+        found.append(bytes(content.data))
     return found
 
 

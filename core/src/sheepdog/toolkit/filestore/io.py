@@ -15,6 +15,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
+from sheepdog import file_reads
 from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore.open_files import IN_C, native
@@ -36,6 +37,8 @@ _NO_CLONE = _UNSUPPORTED | {errno.EXDEV, errno.ENOTTY, errno.EPERM, errno.ETXTBS
 # The store calls these through this module, like its other primitives, so that a test can watch them all.
 sync_directory = directories.sync_directory
 exchange = directories.exchange_names
+read_all, read_at, read_blocks = file_reads.read_all, file_reads.read_at, file_reads.read_blocks
+read_content, patiently, is_unreadable = file_reads.read_content, file_reads.patiently, file_reads.is_unreadable
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
@@ -121,19 +124,6 @@ def write_all(fd: int, data: memoryview, offset: int) -> None:
         written = os.pwrite(fd, data[:FOLIO_BYTES_MAX], offset)
         data = data[written:]
         offset += written
-
-
-def read_all(fd: int, buffer: memoryview, offset: int) -> int:
-    """Fills ``buffer`` unless the file ends before; returns the count."""
-    total = 0
-    while buffer:
-        count = os.preadv(fd, (buffer,), offset)
-        if count == 0:
-            break
-        total += count
-        offset += count
-        buffer = buffer[count:]
-    return total
 
 
 def write_file(path: str, data: memoryview, offset: int, *, durable: bool = False) -> None:
@@ -259,7 +249,7 @@ def is_blank(path: str) -> bool:
                 if error.errno == errno.ENXIO:  # only a hole is left
                     return True
                 raise
-            data = os.pread(fd, length, position)
+            data = read_at(fd, length, position)
             if data != bytes(len(data)):
                 return False
             position += len(data)
@@ -362,7 +352,7 @@ def _copy_through_memory(source: int, target: int, begin: int, end: int) -> None
     buffer = memoryview(bytearray(min(CHUNK_BYTES, end - begin)))
     while begin < end:
         with _reading():
-            count = os.preadv(source, (buffer[: end - begin],), begin)
+            count = read_all(source, buffer[: end - begin], begin)
         if count == 0:
             break
         write_all(target, buffer[:count], begin)

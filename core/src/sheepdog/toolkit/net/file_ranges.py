@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from sheepdog.file_reads import read_at
+
 
 class FileRange:
     """The unsent part of a file range. The file stays open as long as this object is referenced."""
@@ -43,7 +45,7 @@ class FileRange:
         length, data = min(length, len(self)), b""
         if self._readable and length:
             with suppress(OSError):
-                data = os.pread(self._fd, length, self._offset)
+                data = read_at(self._fd, length, self._offset)
             self._readable = len(data) == length  # a failing disk is slow, so do not read from it again
         self._offset += length
         return data.ljust(length, b"\0")

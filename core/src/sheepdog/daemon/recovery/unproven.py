@@ -1,0 +1,52 @@
+"""Keeps a node whose write log was torn from overruling the replicas of other nodes.
+
+After a power loss, a last record that is not intact was almost always interrupted, and never acknowledged. But it may
+also have been acknowledged and then damaged, and the node cannot tell which objects it has changed. Its replicas are
+therefore *unproven*. That matters only where it is the primary, whose replica normally wins a resync:
+
+* It serves no read of an object before it has resynced that object. Readers turn to the next replica meanwhile.
+* In that resync the next verified replica wins, so the readers see no change.
+
+The other nodes have marked the objects of that record, and an epoch becomes clean only after their resync. That ends
+the doubt. A node that returns to a running cluster has none, because it marks stale whatever has changed lately.
+"""
+
+from __future__ import annotations
+
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.objects.divergent import DivergentObjects
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.storage.shards import Shards
+
+
+class UnprovenReplicas:
+    """Contains the objects whose local replica may lack an acknowledged write."""
+
+    def __init__(self, shards: Shards | None, placer: Placer, divergent: DivergentObjects) -> None:
+        self._shards = shards
+        self._placer = placer
+        self._divergent = divergent
+        self._proven: set[int] | None = None  # ``None`` if all are
+
+    def __contains__(self, oid: int) -> bool:
+        return self._proven is not None and oid not in self._proven
+
+    def doubt_all(self, doubts: bool) -> None:
+        """Begins or ends the doubt."""
+        self._proven = set() if doubts else None
+        if self._shards is not None:
+            self._shards.withholds = self._withholds if doubts else None
+
+    def resynced(self, oid: int) -> None:
+        """Records that the local replica has won a resync, or was replaced in one."""
+        if self._proven is not None:
+            self._proven.add(oid)
+
+    def _withholds(self, key: ShardKey) -> bool:
+        """If so, it has the object resynced."""
+        if key.index != REPLICA or key.oid not in self:
+            return False
+        placement = self._placer.placement(key.oid)
+        if withheld := placement.here and bool(placement.others):
+            self._divergent.oids[key.oid] = None
+        return withheld
