@@ -230,3 +230,18 @@ def test_a_full_disk_points_to_the_trash():
     """Purging is the quickest way to make room."""
     (problem,) = judge(Facts([member(disks={"/d": (100 * GiB, 9 * GiB)}, trashed=2)]))
     assert problem.advice.startswith("'dog vdi trash purge' frees the space of 2 deleted volumes")
+
+
+def test_findings_name_the_drive():
+    """The drive follows the released text, and the advice is a command that can be pasted."""
+    hardware = {
+        path: {"device": device, "drives": [{"device": device, "model": "X1", "serial": serial}]}
+        for path, device, serial in (("/my disk", "/dev/sdb", "A7"), ("/d", "/dev/sdc", ""))
+    }
+    one = member(failed={"/my disk": "I/O error"}, disks={"/d": (100 * GiB, 9 * GiB)}, hardware=hardware)
+
+    failed, full = judge(Facts([one]))
+
+    assert failed.text.endswith(": disk /my disk was removed: I/O error; it was /dev/sdb, X1, serial A7")
+    assert failed.advice.endswith("on that host: dog node md replace '/my disk' NEW")
+    assert full.text.endswith(" left; it is /dev/sdc, X1")

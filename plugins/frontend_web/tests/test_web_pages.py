@@ -75,6 +75,16 @@ async def test_overview(site, volumes):
     assert "Log in" not in page.text
 
 
+async def test_disks_name_their_drives(site):
+    """A working and a failed disk show what to look for in the host, as text."""
+    disks = (DiskUse("/d1", GiB, GiB, "", "/dev/sdb, <b>X1, serial A7"), DiskUse("/d2", 0, 0, "I/O error", "/dev/sdc"))
+    members = (MemberState("10.0.0.1:7000", 1, answers=True, serving=True, version="1", disks=disks),)
+    async with site(token=False, overview=cluster(members=members)) as browser:
+        text = (await browser.get("/")).text
+
+    assert "/dev/sdb, <b>X1, serial A7" in text and "was /dev/sdc" in text
+
+
 async def test_absent_hosts(site):
     """A host that has left stays in the list, and so does one that the cluster waits for."""
     absent = (AbsentNode("10.0.0.3:7000", 1_600_000_000.0), AbsentNode("10.0.0.4:7000"))

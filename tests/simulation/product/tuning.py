@@ -87,6 +87,7 @@ def tune(plan):
         _replace(process, name, lambda: None)
     _replace(process, "LoopWatch", NoLoopWatch)
     _replace(process, "shortages", lambda *_: [])
+    _replace(process, "_name_drives", lambda _: None)
     _replace(tcp, "is_reserved", lambda _: False)
     _replace(tcp, "cut", lambda _: None)
     _replace(huge_pages._supply, "plenty", lambda: False)

@@ -92,6 +92,8 @@ class DiskUse:
     free_bytes: int = 0
     failure: str = ""
     """Why the disk was removed; empty while it is in use."""
+    hardware: str = ""
+    """Its device, model and serial number, as far as they are known. Only ``Overview`` sets it (since API 1.5)."""
 
 
 @dataclass(frozen=True, slots=True)

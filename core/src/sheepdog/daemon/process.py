@@ -42,6 +42,7 @@ from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
+from sheepdog.daemon.storage.drives import KnownDrives
 from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.manifest import check_history
@@ -190,6 +191,7 @@ async def _run_sheep(
         sheep = Sheep(me, config, parts)
         sheep.backend.failed |= found.failed
         sheep.backend.expect(() if config.gateway else config.disks)
+        _name_drives(sheep)
         keep_started()
         sys.setswitchinterval(SWITCH_S)
         with watch, _stopping_on_signal(sheep):
@@ -199,6 +201,21 @@ async def _run_sheep(
     notes.close()
     logger.info("shutdown")
     return code
+
+
+def _name_drives(sheep: Sheep) -> None:
+    """Adds the hardware of the disks to the health report."""
+    backend, announce = sheep.backend, sheep.backend.disks_changed
+    drives = KnownDrives(sheep.config.base, backend.paths, lambda: backend.failed, sheep.parts.services.clock)
+
+    def disks_changed() -> None:
+        announce()
+        drives.check()
+
+    backend.disks_changed = disks_changed
+    sheep.state.observe(drives.check)
+    sheep.control.health.sources.append(drives.facts)
+    drives.check()
 
 
 def _dog(config: SheepConfig, transport: Transport) -> Dog:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
+from sheepdog.model.drives import hardware_of
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import quorum_finding, refused_hosts, shared_zones, waiting_advice
 from sheepdog.model.hosts import host_of
@@ -538,14 +540,18 @@ def duration_text(seconds: float) -> str:
 
 def _disks(facts: Facts) -> Iterator[Problem]:
     for name, health in _answers(facts):
+        hardware = hardware_of(health)
         for path, reason in health["failed"].items():
-            advice = f"replace it, then: dog node md plug PATH -a {name}"
-            yield Problem(DEGRADED, "disk", f"{name}: disk {path} was removed: {reason}", advice)
+            text = f"{name}: disk {path} was removed: {reason}"
+            text += f"; it was {hardware[path]}" if path in hardware else ""
+            advice = f"put in a new drive, then on that host: dog node md replace {shlex.quote(path)} NEW"
+            yield Problem(DEGRADED, "disk", text, advice)
         for path, (size, free) in health["disks"].items():
             if free * 100 < size * FREE_PERCENT_MIN:
                 its = health.get("disk_classes", {}).get(path)
                 disk = f"{path} of class {its}" if its in health.get("class_zones", ()) else path
                 text = f"{name}: disk {disk} is {100 - free * 100 // max(size, 1)} % full, {format_size(free)} left"
+                text += f"; it is {hardware[path]}" if path in hardware else ""
                 advice = "add disks or hosts, or delete snapshots"
                 if count := health.get("trashed"):
                     advice = f"'dog vdi trash purge' frees the space of {plural(count, 'deleted volume')}; or {advice}"

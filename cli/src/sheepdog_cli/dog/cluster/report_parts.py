@@ -31,7 +31,7 @@ COMMANDS = (
     "cluster jobs",
     "node list",
     "node states",
-    "node md info --all",
+    "node md info --all --drives",
 )
 
 Parts = dict[str, Callable[[], str]]  # by the name of the file in the archive

@@ -11,17 +11,19 @@ from typer import Argument, Option, Typer
 from sheepdog.client import admin
 from sheepdog.errors import TransportError
 from sheepdog.model.disk_classes import ANY
+from sheepdog.model.drives import hardware_of
 from sheepdog.model.node import Node
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.names import NO_NAMES, shown_names
 from sheepdog_cli.dog.node import plugging
 from sheepdog_cli.dog.node.health import getting, health
 from sheepdog_cli.dog.node.info import percent
 from sheepdog_cli.dog.node.plugging import disk_path
 from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
-from sheepdog_cli.dog.session import Session, complain, describe, fail, name_text
+from sheepdog_cli.dog.session import Session, complain, describe, fail, misuse, name_text
 from sheepdog_cli.dog.values import parse_class
 from sheepdog_cli.sizes import format_size
 
@@ -35,31 +37,54 @@ Disks = Annotated[str, Argument(metavar="<disks>")]
 
 
 @app.command("info")
-def info(session: Session, every: AllNodes = False, raw: Raw = False, as_json: Json = False) -> None:
+def info(
+    session: Session,
+    every: AllNodes = False,
+    raw: Raw = False,
+    as_json: Json = False,
+    drives: Annotated[
+        bool, Option("--drives", help="show failed disks, devices, models and serial numbers (default on a terminal)")
+    ] = False,
+) -> None:
     """Show the disks."""
+    if drives and raw:
+        misuse("The raw output has no drives; use --drives with --json")
     session.load_nodes()
-    out = sys.stdout.write
-    if not (raw or as_json):
-        out("Id\tSize\tUsed\tAvail\tUse%\tPath\n")
-    documents = []
+    out, table = sys.stdout.write, not (raw or as_json)
+    drives = drives or (table and sys.stdout.isatty())
+    names = shown_names(session) if table and every else NO_NAMES
+    if table:
+        out("Id\tSize\tUsed\tAvail\tUse%\tPath" + "\tDrive" * drives + "\n")
+    documents: list[dict[str, object]] = []
     for number, node in enumerate(session.nodes if every else (None,)):
-        if every and not (raw or as_json):
-            out(f"Node {number}:\n")
         where = session.address if node is None else node.id.text
+        if every and table:
+            out(f"Node {number}:" + f" {names.node(where)}" * drives + "\n")
         disks = _disks(session, node)
-        classes = health(session, node).get("disk_classes", {}) if as_json else {}
+        with getting("multi-disk"):
+            report = health(session, node) if as_json or drives else {}
+        classes, hardware = report.get("disk_classes", {}), hardware_of(report)
         for disk in disks:
             path = name_text(disk.path)
             if as_json:
                 sizes = {"size": disk.size, "used": disk.used, "free": disk.free}
                 documents.append({"node": where, "id": disk.number, **sizes, "path": path})
                 documents[-1].update({"class": classes[path]} if path in classes else {})
+                documents[-1].update(hardware[path].pack() if path in hardware else {})
             elif raw:
                 share = percent(disk.used, disk.size)
                 out(f"{where} {disk.number} {disk.size} {disk.used} {disk.free} {share}% {path}\n")
             else:
                 columns = "".join(f"\t{format_size(size)}" for size in (disk.size, disk.used, disk.free))
-                out(f"{disk.number:2d}{columns}\t{percent(disk.used, disk.size):3d}%\t{path}\n")
+                drive = f"\t{hardware.get(path, '-')}" * drives
+                out(f"{disk.number:2d}{columns}\t{percent(disk.used, disk.size):3d}%\t{path}{drive}\n")
+        for path, reason in report.get("failed", {}).items() if drives else ():
+            if as_json:
+                documents.append({"node": where, "path": path, "failure": reason})
+                documents[-1].update(hardware[path].pack() if path in hardware else {})
+            else:
+                drive = f"was {hardware[path]}" if path in hardware else "-"
+                out(f" -\tfailed\t-\t-\t   -\t{path}\t{drive}\n")
     if as_json:
         print_json(documents)
 

@@ -115,6 +115,7 @@ class Health:
         ``broken_paths`` and ``established``: see ``StandbyPaths``. ``open_volumes``: how many are open through it.
         ``slow``: node -> a ``latencies.Slowness`` as a list; ``symptoms``: node -> a ``sickness.Symptom`` as text;
         ``sick``: node -> why it has stepped aside; ``standby``: this sheep has disks, and does not serve from them yet.
+        ``hardware``: see ``model.drives``.
         ``shortages``: each a ``Shortage`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
         sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in
         ``interfaces.Recovery``, and ``awaited``: the absent nodes for which all its remaining work waits -> for how

@@ -39,6 +39,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import VOLUMES_STALL
+from sheepdog.model.drives import hardware_of
 from sheepdog.model.health import (
     WORDS,
     AbsentVdi,
@@ -259,8 +260,12 @@ def _member(node: Node, member: Member, names: HostNames) -> MemberState:
     if not health:
         return MemberState(member.name, node.zone, node.gateway, health is not None, label=label, zone_label=zone_label)
     recovery, failed = health["recovery"], health["failed"]
-    disks = [DiskUse(path, size, free, failed.get(path, "")) for path, (size, free) in health["disks"].items()]
-    disks += [DiskUse(path, 0, 0, reason) for path, reason in failed.items() if path not in health["disks"]]
+    hardware = hardware_of(health)
+    sizes = health["disks"] | {path: (0, 0) for path in failed if path not in health["disks"]}
+    disks = [
+        DiskUse(path, size, free, failed.get(path, ""), str(hardware.get(path, "")))
+        for path, (size, free) in sizes.items()
+    ]
     return MemberState(
         name=member.name,
         zone=node.zone,

@@ -109,6 +109,10 @@ class LocalBackend:
         usable = isinstance(engine, DiskPlacement) or len({classes.get(path) for path in self._paths}) == 1
         self._state.disk_classes = {path: name for path, name in classes.items() if name and usable}
 
+    def paths(self) -> Sequence[str]:
+        """The disks in use. It does not ask the store, which may block."""
+        return self._paths
+
     async def switch(self, store_name: str) -> None:
         """Replaces the store with an empty one of that name. Does nothing on a gateway.
 

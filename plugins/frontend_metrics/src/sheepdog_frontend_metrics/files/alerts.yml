@@ -164,7 +164,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Failed disks in {{ $labels.job }}: {{ $value }}'
-          description: '"dog cluster health" names them. Replace them, then run "dog node md plug".'
+          description: '"dog cluster health" names their drives. Replace each with "dog node md replace".'
       - alert: SheepdogDiskFull
         expr: max by (job) (sheepdog_problems{about="space"}) > 0
         for: 1m
