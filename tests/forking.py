@@ -29,7 +29,7 @@ PRELOADED = {
         "sheepdog_cli.sheep sheepdog.daemon sheepdog.builtin sheepdog.modules anyio._backends._asyncio "
         "sheepdog_cluster_raft sheepdog_cluster_local sheepdog_transport_tls sheepdog_frontend_nbd "
         "sheepdog_store_packs sheepdog_store_plain sheepdog_redundancy_ec sheepdog_module_hosts sheepdog_module_moves "
-        "sheepdog_module_schedules sheepdog_module_trash pluggy stevedore.driver"
+        "sheepdog_module_notify sheepdog_module_schedules sheepdog_module_trash pluggy stevedore.driver"
     ),
 }
 # A fork inherits the seed of string hashes. Three parents in turn let the nodes of a cluster order sets differently.

@@ -5,6 +5,7 @@ version of the plugin API, as those of ``sheepdog.api`` do. That page says which
 """
 
 from sheepdog.model.policy import redundancy_text as format_redundancy
+from sheepdog.model.rates import parse_seconds
 from sheepdog_cli.dog.contact import resolve, split_address
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Force, Json, Raw, Verbose
@@ -89,6 +90,7 @@ __all__ = [
     "opener",
     "pad",
     "parse_decimal",
+    "parse_seconds",
     "passphrase",
     "print_json",
     "resolve",

@@ -77,6 +77,7 @@ OUR_COMMANDS: Mapping[str, str] = {
     "backup": "sheepdog-backup",
     "http": "sheepdog-frontend-http",
     "mount": "sheepdog-frontend-fuse",
+    "notify": "sheepdog-module-notify",
     "nvme": "sheepdog-frontend-nvme",
     "umount": "sheepdog-frontend-fuse",
     "vdi.map": "sheepdog-map",

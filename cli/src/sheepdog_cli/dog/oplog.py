@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Sequence
 
@@ -11,6 +12,9 @@ from sheepdog_cli.dog.session import complain
 
 def log_invocation(argv: Sequence[str]) -> None:
     """Records the command line in the file that ``SHEEPDOG_DOG_LOG_PATH`` names, or else in the system log."""
+    if "notify" in argv[1:2] or ("notify" in argv and any("://" in word for word in argv)):
+        # Any part of a target's address can be a secret, also of a mistyped one.
+        argv = [*argv[:1], *(word if re.fullmatch(r"[a-z-]*", word) else "[removed]" for word in argv[1:])]
     words = "".join(" " + word for word in argv)
     path = os.environ.get("SHEEPDOG_DOG_LOG_PATH")
     if path is None:

@@ -72,6 +72,10 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
         "node list": ("--json",),
         "cluster driver": ("-a 10.0.0.2",),
         "cluster report": ("report.tar.gz",),
+        "notify add": ("'mailto://mail.example.org?from=dog@example.org&to=ops@example.org'", "--name chat < chat.url"),
+        "notify list": ("",),
+        "notify test": ("",),
+        "notify remove": ("chat",),
     },
     "Maintain hosts and disks": {
         "node maintenance": ("10.0.0.3 on --for 2h",),

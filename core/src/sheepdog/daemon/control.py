@@ -143,6 +143,7 @@ class ControlOptions:
     witness: bool = False
     modules: Hooks = field(default_factory=dict)
     run_dog: RunDog | None = None
+    grace_s: float = 0.0
 
 
 class Control:
@@ -331,11 +332,12 @@ class Control:
             self.vdis, self._listing, self._retained, self.commands, self.volumes.list_vdis, self._orders
         )
         member = NodeMember(
-            self.membership, self._data.backend, self._rows, self.health.ask_all, clock, self._leaving_disks
-        )
+            self.membership, self._data.backend, self._rows, self.health.ask_all, clock, self._leaving_disks,
+            options.grace_s,
+        )  # fmt: skip
         context = Context(
             services=self._services, state=self.state, tables=self.settings, jobs=self.jobs, hosts=self._surveyor,
-            catalog=catalog, member=member, tenants=self._tenants_of_modules,
+            catalog=catalog, member=member, tenants=self._tenants_of_modules, overview=self.overview,
             placement=NodePlacement(self._room, self._switch, self.classes, self.codings, self._data.contents),
             _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _features=self.features,
             _essential=self.settings.essential, _spawn=self._spawn, _dog=options.run_dog,

@@ -254,7 +254,7 @@ class Sheep:
         )  # fmt: skip
         options = ControlOptions(
             auto_vnodes=config.vnodes is None, version=config.version, hostname=config.hostname, witness=config.witness,
-            modules=parts.modules, run_dog=parts.run_dog,
+            modules=parts.modules, run_dog=parts.run_dog, grace_s=config.recovery_delay_s,
         )  # fmt: skip
         self.control: Control = Control(
             self.state, parts.driver, self.dispatcher, self, services, self.spawn, data, options
@@ -529,6 +529,8 @@ class Sheep:
                 await self._stopping.wait()
                 for listener in listeners:
                     await listener.aclose()
+                if self.state.status is ClusterStatus.KILLED:  # by SIGTERM or 'dog node kill'
+                    await self.control.modules.before_stop()
                 await self._drain()
                 with anyio.move_on_after(DRAIN_S):
                     await self.control.known_volumes.save()

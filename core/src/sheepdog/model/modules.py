@@ -7,6 +7,7 @@ from typing import NamedTuple
 from sheepdog.model import settings, trash
 
 PREFIX = "module:"  # followed by a module's name: the subject that has all its tables, except the released ones
+SECRET = "secret-"  # starts the name of a table whose texts no command returns
 
 
 class Retains(NamedTuple):
@@ -62,6 +63,11 @@ def place_of(module: str, table: str) -> tuple[str, str]:
     if released is not None and table in released.subjects:
         return table, ""
     return PREFIX + module, f"{table}/"
+
+
+def is_secret(subject: str, name: bytes) -> bool:
+    """Whether the text of a row is hidden from clients. A node that lacks the module knows that too."""
+    return subject == settings.HOST_SECRETS or (subject.startswith(PREFIX) and name.startswith(SECRET.encode()))
 
 
 def install_advice(module: str) -> str:

@@ -12,6 +12,7 @@ from sheepdog.contracts.modules.jobs import Jobs
 from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
 from sheepdog.contracts.modules.tenants import C, Tenants
 from sheepdog.contracts.modules.volumes import Catalog, HeldLock, KnownVids, Placement
+from sheepdog.contracts.overview import Overview
 from sheepdog.contracts.services import Services
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.features import Feature
@@ -68,6 +69,8 @@ class ModuleContext(Protocol):
     hosts: Hosts
     member: Member
     tenants: Tenants
+    overview: Overview
+    """The state and the health of the whole cluster, as front ends get them (since API 1.5)."""
 
     @overload
     def table(self, name: str, kind: TextFormat[R], *, essential: bool = False) -> TextTable[R]: ...
@@ -78,6 +81,7 @@ class ModuleContext(Protocol):
     def table(self, name: str, kind: type[T] | TextFormat[R], *, essential: bool = False) -> Table[T] | TextTable[R]:
         """Declares a table of this module, and returns it.
 
+        :param name: if it starts with ``secret-``, no command of core returns the texts of the rows (since API 1.5).
         :param kind: a dataclass, which is stored as JSON, and each change of which wakes the job runner; or a format.
         :param essential: its rows may use the reserve, so that the operator can still act when the settings are full.
         """
@@ -94,6 +98,12 @@ class ModuleContext(Protocol):
 
     def add_facts(self, facts: Callable[[], Awaitable[Answer]]) -> None:
         """Adds the keys of ``await facts()`` to this node's health reports."""
+
+    def before_stop(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Awaits ``work()`` when an operator stops this node, while it is still a member (since API 1.5).
+
+        Guests wait meanwhile, so the node cancels it after half a second.
+        """
 
     async def require(self, feature: Feature, /) -> None:
         """Ensures that the feature is enabled. Refuses with NO_SUPPORT during an upgrade."""

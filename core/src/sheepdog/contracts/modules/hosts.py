@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from sheepdog.contracts.command_fields import Answer
 from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.hosts import HostRow
@@ -72,6 +73,16 @@ class Member(Protocol):
     @property
     def drains_disks(self) -> bool:
         """Whether its store can empty a disk."""
+
+    @property
+    def grace_s(self) -> float:
+        """How long its recovery waits for a host that has left (since API 1.5)."""
+
+    async def reports(self, only: Collection[str] | None = None) -> dict[str, Answer]:
+        """The health reports of the nodes that answer within 5 s, by ``address:port`` (since API 1.5).
+
+        It asks this node, the members and the nodes of the last epoch, or ``only`` those of them. It needs no quorum.
+        """
 
     def row_of(self, node: NodeId, /) -> HostRow:
         """What the cluster has recorded about a host."""

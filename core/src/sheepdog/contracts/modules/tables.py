@@ -25,6 +25,9 @@ class Tables(Protocol):
     def text(self, subject: str, name: bytes, /) -> str | None:
         """The text of one row."""
 
+    def stored(self, subject: str) -> dict[bytes, str]:
+        """The texts in this node's own copy, which it has also before it finds the cluster (since API 1.5)."""
+
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """Calls ``changed(name)`` when that row changes, and ``changed(None)`` when all rows may have changed."""
 
@@ -163,6 +166,12 @@ class TextTable(Generic[R]):
     def items(self) -> list[tuple[bytes, R]]:
         """The keys and records of all valid rows."""
         return [(key, record) for key in self.rows if (record := self.get(key)) is not None]
+
+    def stored(self) -> list[tuple[bytes, R]]:
+        """As ``items``, from this node's own copy, which may be outdated. It scans all tables (since API 1.5)."""
+        texts, prefix = self._tables.stored(self.subject), self.prefix
+        records = ((name, self._format.unpack(text)) for name, text in texts.items() if name.startswith(prefix))
+        return [(name.removeprefix(prefix), record) for name, record in records if record is not None]
 
     def change(self, key: bytes, record: R | None, version: int | None = None) -> Change:
         """The change that stores the record, or removes it.

@@ -33,7 +33,8 @@ from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.errors import InvalidParameters, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import check_name
-from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
+from sheepdog.model.modules import is_secret
+from sheepdog.model.settings import ATTACHED, INCOMPLETE, TOKEN
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
 from sheepdog.toolkit.refusals import expect_vid
@@ -264,7 +265,7 @@ class Commands:
                 room -= len(name) + len((text or "").encode()) + 16
                 if room < 0:
                     return {"settings": found, "more": True}
-                found.append([name, version, "" if subject == HOST_SECRETS else text])
+                found.append([name, version, "" if is_secret(subject, name) else text])
             if not count % AT_ONCE:
                 await checkpoint()
         return {"settings": found, "more": False}

@@ -11,6 +11,8 @@ from functools import partial
 from itertools import islice
 from typing import NoReturn, TypeAlias, overload
 
+import anyio
+
 from sheepdog.contracts.command_fields import Answer
 from sheepdog.contracts.modules.context import ClusterView, Finding, ModuleContext
 from sheepdog.contracts.modules.hosts import Hosts, Member
@@ -18,6 +20,7 @@ from sheepdog.contracts.modules.jobs import Jobs
 from sheepdog.contracts.modules.tables import R, T, Table, Tables, TextFormat, TextTable
 from sheepdog.contracts.modules.tenants import C, Charge, Tenants
 from sheepdog.contracts.modules.volumes import Catalog, Placement
+from sheepdog.contracts.overview import Overview
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.catalog.commands import Commands
 from sheepdog.daemon.cluster.barrier import Barrier
@@ -34,6 +37,7 @@ from sheepdog.wire.commands import DECLARED, OF_MODULES
 
 FINDINGS_MAX = 10  # of one source, because they are part of every health report
 TEXT_MAX = 300
+STOP_S = 0.5  # for all modules of a node that stops, because guests wait meanwhile
 
 Hooks: TypeAlias = Mapping[str, Callable[[ModuleContext], object]]
 RunDog: TypeAlias = Callable[[str], Awaitable[tuple[int, str]]]
@@ -52,6 +56,7 @@ class Context:
     hosts: Hosts
     member: Member
     tenants: Tenants
+    overview: Overview
     _essential: set[tuple[str, bytes]]
     _commands: Commands
     _sequencer: Sequencer
@@ -62,6 +67,7 @@ class Context:
     name: str = ""
     findings: list[Callable[[], Iterable[Finding]]] = field(default_factory=list)
     facts: list[Callable[[], Awaitable[Answer]]] = field(default_factory=list)
+    farewells: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.lock = self._sequencer.exclusive
@@ -91,6 +97,9 @@ class Context:
 
     def add_facts(self, facts: Callable[[], Awaitable[Answer]]) -> None:
         self.facts.append(facts)
+
+    def before_stop(self, work: Callable[[], Awaitable[None]]) -> None:
+        self.farewells.append(work)
 
     async def barrier(self) -> object:
         return await self._barrier.wait()
@@ -162,6 +171,13 @@ class Modules:
                 f"the cluster uses the module {name}, which {self._me.text} lacks",
                 advice if name in OUR_MODULES else f"{advice}; or delete its state with 'dog plugin forget {name}'",
             )
+
+    async def before_stop(self) -> None:
+        """See ``ModuleContext.before_stop``."""
+        with anyio.move_on_after(STOP_S):
+            for work in self._context.farewells:
+                with logging_errors("the stop of a module"):
+                    await work()
 
     async def facts(self) -> Answer:
         """For the health report. A source that fails is a finding."""

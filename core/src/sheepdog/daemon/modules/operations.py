@@ -108,7 +108,9 @@ class NodeMember:
         ask_all: AskAll,
         clock: Clock,
         leaving: list[Callable[[], Collection[str]]],
+        grace_s: float,
     ) -> None:
+        self.grace_s = grace_s
         self._leaving = leaving
         self._membership = membership
         self._backend = backend
@@ -134,6 +136,12 @@ class NodeMember:
     async def clocks(self) -> list[float]:
         members = await self._ask_all(self._membership.state.ring.nodes)
         return [self._clock.time() + member.skew_s for member in members if member.health] or [self._clock.time()]
+
+    async def reports(self, only: Collection[str] | None = None) -> dict[str, Answer]:
+        membership = self._membership
+        known = (*membership.epoch_nodes, *(member.node for member in membership.members()), membership.state.me)
+        nodes = {node.id: node for node in known if only is None or node.id.text in only}
+        return {one.name: one.health for one in await self._ask_all([*nodes.values()]) if one.health is not None}
 
     def is_recovering(self) -> bool:
         status = self._backend.recovery.status()
