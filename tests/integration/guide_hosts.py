@@ -1,9 +1,9 @@
 """Hosts on which the commands of the guides run as they are written, typed by root on a terminal.
 
-Host N has the address 10.0.0.N, the blank disks /dev/sdb and /dev/sdc, and its own namespaces for the network, mounts
-and processes. Its root is a temporary directory, with this machine's /usr and Python mounted read-only. So ``sheep
-init`` makes its users, its unit and its fstab there, and the node runs as ``sheepdog``. All hosts share /mnt and the
-working directory, which saves copying files between them.
+Host N has the address 10.0.0.N and the blank disks /dev/sdb and /dev/sdc. It is a container with a real systemd, whose
+root is a temporary directory, with this machine's /usr and Python mounted read-only. So ``sheep init`` makes its users,
+its unit and its fstab there, and the node runs as ``sheepdog`` in the sandbox of that unit. All hosts share /mnt and
+the working directory, which saves copying files between them.
 """
 
 import json
@@ -15,6 +15,7 @@ import select
 import shlex
 import shutil
 import signal
+import struct
 import subprocess
 import sys
 import termios
@@ -22,6 +23,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import containers
 import loop_disk
 from tests.guides import DOCS, blocks
 
@@ -50,32 +52,14 @@ QEMU = """#!/bin/sh
 echo quit | setpriv --reuid libvirt-qemu --regid libvirt-qemu --init-groups /usr/bin/qemu-system-x86_64 "$@" \
     -S -nodefaults -display none -monitor stdio
 """
-# The arguments are the shared directory and the read-only paths. The script stays as process 1, which reaps orphans.
-BOOT = f"""
-mount --bind . . && cd "$PWD"
-mkdir -p proc sys dev run mnt root srv var/lib var/log var/cache etc/systemd/system .{WORK}
-mkdir -p -m 1777 tmp var/tmp
-mount -t proc proc proc
-mount -t sysfs -o ro sysfs sys
-mount -t tmpfs -o mode=755 tmpfs run
-mount -t tmpfs -o mode=755 tmpfs dev
-mkdir -p -m 1777 dev/shm run/systemd/system
-cp -a /dev/null /dev/zero /dev/random /dev/urandom /dev/tty dev
-ln -s /proc/self/fd dev/fd
-mount --bind "$1/mnt" mnt
-mount --bind "$1/../bytecode" var/cache
-mount --bind "$1/work" .{WORK}
-for path in "${{@:2}}"; do mkdir -p ".$path" && mount --bind -o ro "$path" ".$path"; done
-pivot_root . srv && umount -l /srv
-echo booted
-while :; do sleep 1000 & wait; done
-"""
+# u::rwx, g::rwx and o::rwx as the default ACL, so that root and the service share their bytecode whatever their umask
+OPEN_TO_ALL = struct.pack("<I" + "HHi" * 3, 2, 0x01, 7, -1, 0x04, 7, -1, 0x20, 7, -1)
 
 
 @contextmanager
 def bare_hosts(base):
     """Seven hosts, each of which boots at its first command."""
-    if reason := network.why_not() or loop_disk.why_not():
+    if reason := network.why_not() or loop_disk.why_not() or containers.why_not():
         missing_service(reason)
     if not shutil.which("qemu-system-x86_64"):
         missing_service("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
@@ -94,10 +78,12 @@ class Hosts:
         self.values = {}  # what the operator types for a placeholder of the page
         self.running = [1, 2, 3]
         self.cast = {}  # the host that plays the part of another one on the page
-        self._booted, self._disks = {}, {}
+        self._booted, self._disks, self._pulled = {}, {}, set()
         for name in ("mnt", "work"):
             (base / name).mkdir()
         (base.parent / "bytecode").mkdir(exist_ok=True)  # for all tests of a run, because the checkout is read-only
+        os.setxattr(base.parent / "bytecode", "system.posix_acl_default", OPEN_TO_ALL)
+        (base.parent / "bytecode").chmod(0o777)
         (base / "work/debian.qcow2").write_bytes(IMAGE)
 
     # ---- the machines
@@ -110,21 +96,21 @@ class Hosts:
         """The id of the host's process 1."""
         if host not in self._booted:
             root = self.base / str(host)
-            _install(root, host)
+            if is_new := not root.exists():
+                _install(root, host)
             paths = {Path(path).resolve() for path in ("/usr", DOCS.parent, sys.base_prefix, *_python_path())}
-            outermost = [path for path in sorted(paths) if not paths & set(path.parents)]
-            isolated = ["unshare", "--mount", "--pid", "--uts", "--kill-child", "bash", "-ec", BOOT, "boot"]
-            command = [*self.wires.command(host - 1), *isolated, self.base, *outermost]
-            self._booted[host] = subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE, umask=0o022)
-            with self._booted[host].stdout as said:
-                assert said.readline() == b"booted\n"
-            self.run(host, f"hostname host{host}")
-            self.renumber(host, f"10.0.0.{host}")
-            for name in ("sdb", "sdc"):
-                loop = self._disk(host, name)
-                self.run(host, f"mknod {loop} b 7 {os.minor(os.stat(loop).st_rdev)} && ln -s {loop} /dev/{name}")
-        pid = self._booted[host].pid
-        return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+            loops = {name: self._disk(host, name) for name in ("sdb", "sdc") if (host, name) not in self._pulled}
+            shared = {"/mnt": self.base / "mnt", WORK: self.base / "work", "/var/cache": self.base.parent / "bytecode"}
+            self._booted[host] = containers.Container(
+                root,
+                network.NAMESPACES / self.wires.namespace(host - 1),
+                read_only=[path for path in sorted(paths) if not paths & set(path.parents)],
+                shared=shared | {loop: loop for loop in loops.values()},
+            )
+            self.run(host, "; ".join(f"ln -s {loop} /dev/{name}" for name, loop in loops.items()))
+            if is_new:
+                self.renumber(host, f"10.0.0.{host}")
+        return self._booted[host].pid
 
     def _disk(self, host, name):
         if (host, name) not in self._disks:
@@ -135,9 +121,23 @@ class Hosts:
         return self._disks[host, name]
 
     def _switch_off(self, host):
-        if self._booted[host].poll() is None:
-            os.kill(self._boot(host), signal.SIGKILL)
-        self._booted.pop(host).wait()
+        self._booted.pop(host).cut_power()
+
+    def reboot(self, host, without=()):
+        """An orderly shutdown and a boot. The operator takes the named disks out meanwhile."""
+        self._booted.pop(host).shut_down()
+        self._pulled |= {(host, name) for name in without}
+        self._boot(host)
+
+    def break_disk(self, host, directory):
+        """Every access to the file system that is mounted there fails with EIO."""
+        self.run(host, f"mountpoint {directory}")  # or this machine's own would fail
+        loop_disk.shut_down(self.path(host, directory))
+
+    def grow_disk(self, host, name, size):
+        """The device has that size, as after ``lvextend``."""
+        os.truncate(self.base / f"{host}.{name}", size)
+        subprocess.run(["losetup", "--set-capacity", self._disks[host, name]], check=True)
 
     def reinstall(self, host):
         """The host has a new system with Sheepdog installed, and its former disks."""
@@ -156,7 +156,11 @@ class Hosts:
     def stop(self, *hosts, by=signal.SIGKILL):
         """The nodes of these hosts have ended. With signal 0, they have done so by themselves."""
         for host in hosts:
-            self.run(host, f"systemctl kill --signal={by:d} sheepdog")
+            if by == signal.SIGKILL:
+                self.run(host, "systemctl kill --signal=KILL sheepdog")
+            self.run(
+                host, "systemctl stop sheepdog" if by else "while systemctl is-active sheepdog; do sleep 0.2; done"
+            )
 
     def swap(self, host, name):
         """The directory is empty and belongs to root, like a new file system."""
@@ -287,10 +291,7 @@ def _install(root, host):
     (site,) = root.glob("opt/sheepdog/lib/*/site-packages")
     (site / "checkout.pth").write_text("".join(f"{path}\n" for path in _python_path()))
     (site / "bytecode.pth").write_text("import sys; sys.pycache_prefix = '/var/cache'\n")
-    programs = {name: PROGRAM.format(name) for name in ("sheep", "dog")} | {
-        "systemctl": f"#!/opt/sheepdog/bin/python -S\n{Path(__file__).with_name('systemctl.py').read_text()}",
-        "qemu-system-x86_64": QEMU,
-    }
+    programs = {name: PROGRAM.format(name) for name in ("sheep", "dog")} | {"qemu-system-x86_64": QEMU}
     for name, text in programs.items():
         (root / "opt/sheepdog/bin" / name).write_text(text)
         (root / "opt/sheepdog/bin" / name).chmod(0o755)
@@ -299,8 +300,7 @@ def _install(root, host):
         (root / name).write_text(text)
     for name in filter(lambda name: os.path.exists(f"/etc/{name}"), SHARED):
         subprocess.run(["cp", "-aH", f"/etc/{name}", root / "etc" / name], check=True)
-    for name in ("bin", "sbin", "lib", "lib64"):
-        (root / name).symlink_to(f"usr/{name}")
+    containers.install(root)
 
 
 def _on_terminal(command, deadline):

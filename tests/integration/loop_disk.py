@@ -32,6 +32,15 @@ def why_not() -> str | None:
     return None
 
 
+def shut_down(place: Path) -> None:
+    """Shuts down the file system that is mounted there."""
+    directory = os.open(place, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.ioctl(directory, FS_IOC_SHUTDOWN, FLUSH_ALL)
+    finally:
+        os.close(directory)
+
+
 class LoopDisk:
     """An ext4 of so many bytes at a directory, which is made. Use it in a ``with`` block."""
 
@@ -71,11 +80,7 @@ class LoopDisk:
 
     def fail(self) -> None:
         """Whatever touches the file system from now on gets EIO; what was written before is on the disk."""
-        directory = os.open(self.place, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.ioctl(directory, FS_IOC_SHUTDOWN, FLUSH_ALL)
-        finally:
-            os.close(directory)
+        shut_down(self.place)
 
     def turn_read_only(self) -> None:
         """Changes get EROFS from now on; what is there can be read."""
