@@ -18,7 +18,6 @@ ALLOWED = {
     "core/src/sheepdog/testing/kits/cluster_worker.py": (1, "a pipe"),
     "core/src/sheepdog/testing/kits/store_interface_checks.py": (2, "assertions about the bytes"),
     "cli/src/sheepdog_cli/dog/images/opening.py": (2, "streams, which are read until they give nothing"),
-    "cli/src/sheepdog_cli/devices.py": (1, "it uses only the descriptor"),
     "cli/src/sheepdog_cli/sheep/processes.py": (2, "pipes"),
     "cli/src/sheepdog_cli/sheep/start.py": (1, "a pipe"),
     "integrations/proxmox/src/sheepdog_proxmox/storage.py": (1, "a stream, which is read until it gives nothing"),

@@ -1,28 +1,37 @@
-"""Turns a block device into a disk of a node: formats it, and mounts it now and at every boot.
+"""Turns a block device into a disk of a node and back: formats it, mounts it now and at every boot, and releases it.
 
 Only a device without any signature is formatted. The file system has our label, so a command that was interrupted
-recognises it and continues. util-linux reads ``LIBMOUNT_FSTAB`` in place of /etc/fstab, and so does this module.
+recognises it and continues. Its mount point ends with its UUID, which tells our mounts from those of the operator.
 """
 
 from __future__ import annotations
 
+import glob
 import os
+import re
 import stat
-import subprocess
+import time
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 
 from sheepdog.errors import ConfigError
-from sheepdog.file_reads import read_at
 from sheepdog.model.sizes import format_size
+from sheepdog.toolkit import linux
+from sheepdog_cli import fstab
 
 LABEL = "sheepdog"
 FILESYSTEM = "ext4"
 OPTIONS = "defaults,noatime,nofail"  # a dead disk must not stop the boot
 NOTHING_FOUND = 2  # the exit code of blkid
 SYSTEMD_RUNS = "/run/systemd/system"  # sd_booted(3)
+END_BYTES = 1 << 20  # that are read at each end of a device
+SETTLE_S = 3.0  # udev opens a device briefly after each change, and a node closes the files of a disk in the background
+UNMOUNT_S = 30.0  # a dead disk can block its unmount for ever
+POLL_S = 0.2
 _PATH = "/usr/sbin:/sbin"
-_ESCAPED = str.maketrans({" ": "\\040", "\\": "\\134"})
+_OUR_MOUNT_POINT = re.compile(r".*-disks/[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +40,7 @@ class Device:
 
     :param uuid: of its file system, or of the one that it will get.
     :param blank: it has no file system yet.
+    :param zeroed: its start and its end have only zeros.
     """
 
     path: str
@@ -38,17 +48,22 @@ class Device:
     uuid: str
     mount_point: str
     blank: bool
+    zeroed: bool
 
     def __str__(self) -> str:
         return f"{self.path} ({format_size(self.size_bytes)})"
 
+    @property
+    def warning(self) -> str:
+        """What an operator should know before the device is formatted; empty for nothing."""
+        if self.blank and not self.zeroed:
+            return f"{self} may hold data: it has no known signature, but its start or end is not zeroed."
+        return ""
+
 
 def is_device(path: str) -> bool:
     """Whether the path is a block device, or a link to one."""
-    try:
-        return stat.S_ISBLK(os.stat(path).st_mode)
-    except (OSError, ValueError):
-        return False
+    return _number(path) is not None
 
 
 def examine(path: str, base: str) -> Device:
@@ -60,20 +75,31 @@ def examine(path: str, base: str) -> Device:
     if os.geteuid() != 0:
         raise ConfigError(f"only root can set up the device {path}; or mount it yourself, and name the directory")
     tags = _signature(path)
-    ours = (tags.get("TYPE"), tags.get("LABEL")) == (FILESYSTEM, LABEL) and "PTTYPE" not in tags
+    ours = _is_ours(tags)
     if (kind := tags.get("TYPE") or tags.get("PTTYPE")) and not ours:
         raise ConfigError(
             f"the device {path} has {'a signature' if 'TYPE' in tags else 'a partition table'} of the type {kind}, and "
             f"was not changed. Mount it and name a directory on it, or if its data is not needed: wipefs --all {path}"
         )
     identity = tags["UUID"] if ours else str(uuid.uuid4())
-    mount_point = _listed_mount_point(identity) or f"{base.rstrip('/')}-disks/{identity}"
-    size_bytes = _size(path, exclusive=not _is_mounted(path, mount_point))
+    mount_point = fstab.mount_point_of(identity) or f"{base.rstrip('/')}-disks/{identity}"
+    mounted = _is_mounted(path, mount_point)
+    size_bytes, zeroed = _read_ends(path, exclusive=not mounted)
+    if not mounted:
+        _check_unopened(path)
     if not ours:
         _run("mkfs.ext4", "-V")
-    if not os.access(_fstab() if os.path.exists(_fstab()) else os.path.dirname(_fstab()), os.W_OK):
-        raise ConfigError(f"cannot write {_fstab()}; mount {path} yourself, and name the directory")
-    return Device(path, size_bytes, identity, mount_point, blank=not ours)
+    if not fstab.is_writable():
+        raise ConfigError(f"cannot write {fstab.path()}; mount {path} yourself, and name the directory")
+    return Device(path, size_bytes, identity, mount_point, blank=not ours, zeroed=zeroed)
+
+
+def directory_of(path: str, base: str) -> str | None:
+    """Where a device that Sheepdog has formatted is mounted, now or at boot; ``None`` for anything else."""
+    with suppress(ConfigError):
+        if is_device(path) and _is_ours(tags := _signature(path)):
+            return fstab.mount_point_of(tags["UUID"]) or f"{base.rstrip('/')}-disks/{tags['UUID']}"
+    return None
 
 
 def mount(device: Device) -> bool:
@@ -84,6 +110,7 @@ def mount(device: Device) -> bool:
     if device.blank:
         if _signature(device.path).keys() & {"TYPE", "PTTYPE"}:  # the operator may have taken minutes to confirm
             raise ConfigError(f"another program has written to {device.path} meanwhile; it was not formatted")
+        _check_unopened(device.path)
         _run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, "-U", device.uuid, device.path)
     if _is_mounted(device.path, device.mount_point):
         return False
@@ -107,68 +134,155 @@ def mount_at_boot(device: Device) -> None:
 
     :raises ConfigError: the file cannot be written.
     """
-    if _listed_mount_point(device.uuid):
+    if fstab.mount_point_of(device.uuid):
         return
-    line = f"UUID={device.uuid} {device.mount_point.translate(_ESCAPED)} {FILESYSTEM} {OPTIONS} 0 2\n"
     try:
-        with open(_fstab(), "a+b") as file:  # appending keeps the owner, the labels and whatever links to the file
-            file.seek(0)
-            file.write(b"\n" * (file.read()[-1:] not in (b"", b"\n")) + os.fsencode(line))
-            file.flush()
-            os.fsync(file.fileno())
+        fstab.add(device.uuid, device.mount_point, FILESYSTEM, OPTIONS)
     except OSError as error:
-        raise ConfigError(f"cannot add {device.path} to {_fstab()}: {error.strerror}") from None
-    if os.path.isdir(SYSTEMD_RUNS) and "LIBMOUNT_FSTAB" not in os.environ:
+        raise ConfigError(f"cannot add {device.path} to {fstab.path()}: {error.strerror}") from None
+    _tell_systemd()
+
+
+def is_our_mount_point(directory: str) -> bool:
+    """Whether the path has the form that Sheepdog gives to a mount point, on whatever host."""
+    return _OUR_MOUNT_POINT.fullmatch(directory) is not None
+
+
+def is_set_up(directory: str) -> bool:
+    """Whether Sheepdog has mounted a device there on this host, now or at boot. Touches no disk."""
+    return is_our_mount_point(directory) and (
+        fstab.mount_point_of(os.path.basename(directory)) == directory or _is_mount_point(directory)
+    )
+
+
+def release(directory: str) -> str:
+    """Undoes ``mount`` and ``mount_at_boot``, also if the device is dead or gone. The data on it stays.
+
+    Returns the name of the device; empty if it was not mounted.
+
+    :param directory: for which ``is_set_up`` holds.
+    :raises ConfigError: that failed, and can be repeated.
+    """
+    identity = os.path.basename(directory)
+    try:
+        if fstab.mount_point_of(identity) == directory:
+            fstab.remove(identity, directory)
+            _tell_systemd()
+    except OSError as error:
+        raise ConfigError(f"cannot remove {directory} from {fstab.path()}: {error.strerror}") from None
+    source = linux.mount_source(directory) if _is_mount_point(directory) else ""
+    deadline_s = time.monotonic() + SETTLE_S
+    while _is_mount_point(directory):
+        late = time.monotonic() > deadline_s
+        try:
+            _run("umount", "--no-canonicalize", *["--lazy"] * late, directory, timeout_s=UNMOUNT_S)
+        except ConfigError:
+            if late and _is_mount_point(directory):
+                raise
+            time.sleep(POLL_S)
+    with suppress(OSError):
+        os.rmdir(directory)
+    return source
+
+
+def grow(directory: str) -> None:
+    """The file system that Sheepdog has mounted there fills its device.
+
+    :raises ConfigError: that failed.
+    """
+    if not _is_mount_point(directory):
+        raise ConfigError(f"{directory} is not mounted")
+    _run("resize2fs", linux.mount_source(directory))
+
+
+def _tell_systemd() -> None:
+    if os.path.isdir(SYSTEMD_RUNS) and fstab.VARIABLE not in os.environ:
         _run("systemctl", "daemon-reload")
 
 
-def _fstab() -> str:
-    return os.environ.get("LIBMOUNT_FSTAB") or "/etc/fstab"
+def _number(path: str) -> int | None:
+    """The major and minor number of a block device."""
+    with suppress(OSError, ValueError):
+        if stat.S_ISBLK((status := os.stat(path)).st_mode):
+            return status.st_rdev
+    return None
 
 
-def _listed_mount_point(identity: str) -> str | None:
-    try:
-        with open(_fstab(), "rb") as file:
-            rows = [os.fsdecode(line).split() for line in file]
-    except OSError:
-        return None
-    points = (row[1] for row in rows if len(row) > 1 and row[0].replace('"', "") == f"UUID={identity}")
-    return next((point.replace("\\040", " ").replace("\\134", "\\") for point in points), None)
+def _is_mount_point(directory: str) -> bool:
+    real = os.path.join(os.path.realpath(os.path.dirname(directory)), os.path.basename(directory))
+    return any(point == real for point, _ in linux.mounts())
 
 
 def _is_mounted(path: str, mount_point: str) -> bool:
     return os.path.ismount(mount_point) and os.stat(mount_point).st_dev == os.stat(path).st_rdev
 
 
-def _size(path: str, *, exclusive: bool) -> int:
-    """The size in bytes. Also reads both ends, because blkid reports an unreadable device as having no signature."""
+def _read_ends(path: str, *, exclusive: bool) -> tuple[int, bool]:
+    """The size in bytes, and whether both ends are zeros. blkid reports an unreadable device as having no signature."""
     try:
-        with open(os.open(path, os.O_RDONLY | os.O_EXCL * exclusive), "rb", buffering=0) as device:
-            size_bytes = device.seek(0, os.SEEK_END)
-            for offset in (0, max(size_bytes - (1 << 20), 0)):
-                read_at(device.fileno(), 1 << 20, offset)
+        with open(os.open(path, os.O_RDONLY | os.O_EXCL * exclusive), "rb") as device:
+            size_bytes, ends = device.seek(0, os.SEEK_END), b""
+            for offset in (0, max(size_bytes - END_BYTES, 0)):
+                device.seek(offset)
+                ends += device.read(END_BYTES)
     except OSError as error:
         raise ConfigError(
             f"cannot use the device {path}: {error.strerror}; 'lsblk {path}' shows what uses it"
         ) from None
     if not size_bytes:
         raise ConfigError(f"the device {path} has the size 0")
-    return size_bytes
+    return size_bytes, ends == bytes(len(ends))
+
+
+def _check_unopened(path: str) -> None:
+    """The kernel reports only exclusive users, such as mounts. QEMU and loop devices share a device."""
+    deadline_s = time.monotonic() + SETTLE_S
+    while user := _opener(path):
+        if time.monotonic() > deadline_s:
+            raise ConfigError(f"the device {path} is in use by {user}, and was not changed; is it the right one?")
+        time.sleep(POLL_S)
+
+
+def _opener(path: str) -> str | None:
+    """Who has opened the device, or the whole disk of which it is a partition."""
+    from sheepdog.daemon.storage.disk_users import open_files
+
+    number = os.stat(path).st_rdev
+    numbers, entry = {number}, f"/sys/dev/block/{os.major(number)}:{os.minor(number)}"
+    with suppress(OSError, ValueError):
+        if os.path.exists(f"{entry}/partition"):
+            with open(f"{entry}/../dev", encoding="ascii") as whole:
+                numbers.add(os.makedev(*map(int, whole.read().split(":"))))
+    for backing in glob.iglob("/sys/block/loop*/loop/backing_file"):
+        with suppress(OSError), open(backing, "rb") as file:
+            if (name := os.fsdecode(file.read().rstrip(b"\n"))).startswith("/dev/") and _number(name) in numbers:
+                return f"/dev/{backing.split('/')[3]}"
+    # Only names in /dev are looked up, because any other file may be on a disk that hangs.
+    found = (one for one in open_files() if one.path.startswith("/dev/") and _number(one.link) in numbers)
+    return next((one.process for one in found), None)
+
+
+def _is_ours(tags: dict[str, str]) -> bool:
+    return (tags.get("TYPE"), tags.get("LABEL")) == (FILESYSTEM, LABEL) and "PTTYPE" not in tags
 
 
 def _signature(path: str) -> dict[str, str]:
-    found = _run("blkid", "--probe", "--output", "export", path, tolerated=NOTHING_FOUND)
+    found = _run("blkid", "--probe", "--output", "export", path, tolerated=NOTHING_FOUND, timeout_s=UNMOUNT_S)
     return {key: value for key, _, value in (line.partition("=") for line in found.splitlines())}
 
 
-def _run(*command: str, tolerated: int = 0) -> str:
+def _run(*command: str, tolerated: int = 0, timeout_s: float | None = None) -> str:
     environment = {**os.environ, "PATH": f"{os.environ.get('PATH', '/usr/bin:/bin')}:{_PATH}"}
     try:
-        done = subprocess.run(
-            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
-        )
+        process = Popen(command, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, errors="replace")
     except OSError as error:
         raise ConfigError(f"cannot run {command[0]}: {error.strerror}; install util-linux and e2fsprogs") from None
-    if done.returncode not in (0, tolerated):
-        raise ConfigError(f"'{' '.join(command)}' failed: {done.stderr.strip() or f'exit code {done.returncode}'}")
-    return done.stdout
+    try:
+        output, said = process.communicate(timeout=timeout_s)
+    except TimeoutExpired:
+        process.kill()  # without waiting for its end, which needs an answer of the disk
+        raise ConfigError(f"'{' '.join(command)}' has not ended in {timeout_s:.0f} s; does the disk hang?") from None
+    if process.returncode not in (0, tolerated):
+        reason = "; ".join(filter(None, said.splitlines())) or f"exit code {process.returncode}"
+        raise ConfigError(f"'{' '.join(command)}' failed: {reason}")
+    return output

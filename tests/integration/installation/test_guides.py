@@ -63,7 +63,7 @@ def test_tutorial(site):
     config = tomllib.loads(site.path(2, "/etc/sheepdog/sheep.toml").read_text())
     (disk,) = config["disks"]
 
-    assert site.run(2, "stat -c %U /proc/$(cat /run/sheepdog.pid)").stdout == b"sheepdog\n"
+    assert site.run(2, "stat -c %U /proc/$(systemctl show -P MainPID sheepdog)").stdout == b"sheepdog\n"
     assert config["cluster"].startswith("raft:") and config["transport"].startswith("tls:")
     assert site.path(2, f"{disk}/packs").is_dir() and disk in site.path(2, "/etc/fstab").read_text()
 
@@ -277,12 +277,10 @@ def test_only_data_disk(site):
     """A host of the tutorial gets a new data disk, and recovery fills it."""
     load(site, "web01")
     site.run(1, HEALTHY)
-    (site.values["UUID"],) = (disk.name for disk in site.path(3, "/var/lib/sheepdog-disks").iterdir())
-    pull = partial(site.run, 3, "wipefs --all /dev/sdb")
 
-    site.follow(*blocks("runbooks.md", "## Replace the only data disk"), before={"mkfs.ext4": pull})
+    site.follow(*blocks("runbooks.md", "## Replace a disk"))
 
-    assert site.is_whole(3) and site.run(3, "findmnt /dev/sdc").stdout
+    assert site.is_whole(2) and site.run(2, "findmnt -S /dev/sdc && ! findmnt -S /dev/sdb").stdout
 
 
 def test_maintenance(site):

@@ -30,6 +30,25 @@ def start_four(hosts, disks=None):
     assert hosts.json(4, "dog cluster driver")["status"]["role"] == "follower"
 
 
+def replace_directories(hosts, host):
+    """The host's own file system /disk2 is replaced by another one, and that by a blank device."""
+    hosts.cast = {2: host}
+    for old, new in (("/disk2", "/disk3"), ("/disk3", "/dev/sdc")):
+        hosts.run(host, "mkdir -p /disk3")
+        hosts.values["/dev/sdb /dev/sdc"] = f"{old} {new}"
+        hosts.follow(*blocks("runbooks.md", "## Replace a disk"))
+        paths = [disk["path"] for disk in hosts.json(host, "dog node md info")]
+        assert len(paths) == 2 and old not in paths
+    hosts.cast = {}
+
+
+def replace_base_disk(hosts, host):
+    hosts.stop(host, by=signal.SIGTERM)
+    hosts.swap(host, "/var/lib/sheepdog")
+    hosts.cast = {3: host}
+    hosts.follow(*blocks("runbooks.md", "## Replace the disk of the base directory"), anywhere=host)
+
+
 def test_tutorial_and_repairs(hosts):
     """The tutorial's cluster is restarted, gets new disks and hosts, and loses its quorum. Its volume stays intact."""
     hosts.options[2] = "--disk /disk1 --disk /disk2"
@@ -40,16 +59,8 @@ def test_tutorial_and_repairs(hosts):
     hosts.stop(1, 2, 3, by=0)
     hosts.follow(start)
 
-    drain, unplug, plug, accept = blocks("runbooks.md", "## Replace a disk")
-    for take_out in (drain, unplug):
-        hosts.follow(take_out)
-        hosts.stop(2, by=signal.SIGTERM)
-        hosts.swap(2, "/disk2")
-        hosts.follow(plug)
-        assert b"/disk2" in hosts.run(2, "dog node md info").stdout
-    hosts.stop(3, by=signal.SIGTERM)
-    hosts.swap(3, "/var/lib/sheepdog")
-    hosts.follow(accept)
+    replace_directories(hosts, 2)
+    replace_base_disk(hosts, 3)
 
     working, lost = blocks("runbooks.md", "## Replace a host")
     hosts.follow(working)
@@ -73,10 +84,7 @@ FIRST, VOTER, NO_VOTE = 1, 2, 4
 def test_base_disk_and_address_of_the_first_host(hosts):
     """The host of ``sheep init`` gets a new base disk and a new address. Then all hosts lose their addresses."""
     start_four(hosts)
-    hosts.stop(FIRST, by=signal.SIGTERM)
-    hosts.swap(FIRST, "/var/lib/sheepdog")
-    hosts.cast = {3: FIRST}
-    hosts.follow(blocks("runbooks.md", "## Replace a disk")[-1], anywhere=FIRST)
+    replace_base_disk(hosts, FIRST)
     one, everyone = blocks("runbooks.md", "## Change addresses")
     zones = {node["zone"] for node in hosts.json(VOTER, "dog node list")}
 
@@ -98,20 +106,13 @@ def test_disks_and_address_of_each_host(hosts):
     """The runbooks hold on the first host, on a voter that has joined, and on a host without a vote."""
     start_four(hosts, "--disk /disk1 --disk /disk2")
     shut_down, start = blocks("runbooks.md", "## Shut down and start the whole cluster")
-    drain, unplug, plug, accept = blocks("runbooks.md", "## Replace a disk")
     for host in (FIRST, VOTER, NO_VOTE):
         hosts.cast = {2: host, 3: host}
         hosts.follow(shut_down, anywhere=host)
         hosts.stop(*hosts.running, by=0)
         hosts.follow(start, anywhere=host)
-        for take_out in (drain, unplug):
-            hosts.follow(take_out)
-            hosts.stop(host, by=signal.SIGTERM)
-            hosts.swap(host, "/disk2")
-            hosts.follow(plug)
-        hosts.stop(host, by=signal.SIGTERM)
-        hosts.swap(host, "/var/lib/sheepdog")
-        hosts.follow(accept)
+        replace_directories(hosts, host)
+        replace_base_disk(hosts, host)
         for address in (23, host):  # the way back leads to an address that the cluster has removed
             hosts.renumber(host, f"10.0.0.{address}")
             hosts.cast[23] = address

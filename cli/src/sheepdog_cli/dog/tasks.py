@@ -83,7 +83,7 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
         "cluster sick-hosts": ("--aside 10.0.0.3",),
         "node drain": ("10.0.0.3", "10.0.0.2 --disk /disk2"),
         "node remove": ("10.0.0.3",),
-        "node md": ("info --all", "plug /disk3"),
+        "node md": ("info --all", "plug /disk3", "replace /dev/sdb /dev/sdc", "grow"),
         "node recovery": ("set-throttle 50 1000",),
         "node log": ("level set debug",),
         "cluster balance": ("--dry-run",),

@@ -31,6 +31,7 @@ from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
 from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log, report_losses
 from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.runtime.awaiting import SharedQuery
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog
 from sheepdog.daemon.runtime.executor import ThreadExecutor
@@ -42,7 +43,7 @@ from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
-from sheepdog.daemon.storage.drives import KnownDrives
+from sheepdog.daemon.storage.drives import BlockDevices, KnownDrives
 from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.manifest import check_history
@@ -51,6 +52,7 @@ from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import PluginError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
+from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
 from sheepdog.model.stores import PACKS_STORE
 from sheepdog.toolkit.access_file import read_access
@@ -212,9 +214,15 @@ def _name_drives(sheep: Sheep) -> None:
         announce()
         drives.check()
 
+    measuring = SharedQuery[tuple[str, int]]()
+
+    async def grown(_: Detail) -> dict[str, object]:
+        paths = tuple(backend.paths())
+        return {"grown": dict(await measuring.run(backend.executor, lambda: BlockDevices().unused(paths)))}
+
     backend.disks_changed = disks_changed
     sheep.state.observe(drives.check)
-    sheep.control.health.sources.append(drives.facts)
+    sheep.control.health.sources += [drives.facts, grown]
     drives.check()
 
 

@@ -22,23 +22,26 @@ class Hardware(NamedTuple):
 
     :param device: has the file system: a drive, a partition, or a device of the device mapper or of md.
     :param drives: the drives below it.
+    :param size_bytes: of ``device``; 0 if it is unknown.
     """
 
     device: str
     drives: tuple[Drive, ...]
+    size_bytes: int = 0
 
     def __str__(self) -> str:
         drives = " and ".join(map(str, self.drives))
         return drives if [self.device] == [one.device for one in self.drives] else f"{self.device} on {drives}"
 
     def pack(self) -> dict[str, Any]:  # Any: what CBOR and JSON carry, here and below
-        return {"device": self.device, "drives": [drive._asdict() for drive in self.drives]}
+        drives = [drive._asdict() for drive in self.drives]
+        return {"device": self.device, "device_size": self.size_bytes, "drives": drives}
 
     @classmethod
     def unpack(cls, packed: Mapping[str, Any]) -> Hardware:
         """:raises LookupError, TypeError: ``pack`` did not make this."""
         drives = (Drive(*(str(one[name]) for name in Drive._fields)) for one in packed["drives"])
-        return cls(str(packed["device"]), tuple(drives))
+        return cls(str(packed["device"]), tuple(drives), int(packed.get("device_size", 0)))
 
 
 def hardware_of(health: Mapping[str, Any]) -> dict[str, Hardware]:

@@ -7,6 +7,7 @@ from os import fsdecode
 from typing import Any
 
 from sheepdog.model.plural import plural
+from sheepdog.model.sizes import format_size
 
 Answers = Mapping[str, Mapping[str, Any]]  # Any: as HEALTH says, by node
 
@@ -34,7 +35,7 @@ def filesystem_warning(disks: str, filesystem: str) -> tuple[str, str] | None:
 
 
 def filesystem_notices(answers: Answers) -> Iterator[tuple[str, str]]:
-    """One notice and its advice for each such file system that the cluster uses."""
+    """One notice and its advice for each such file system that the cluster uses, and for each that can grow."""
     for filesystem in (*VOLATILE, *COPY_ON_WRITE):
         disks = [
             f"{path} on {node}"
@@ -45,6 +46,12 @@ def filesystem_notices(answers: Answers) -> Iterator[tuple[str, str]]:
         others = f" and of {plural(len(disks) - 1, 'other disk')}" if len(disks) > 1 else ""
         if disks and (warning := filesystem_warning(disks[0] + others, filesystem)):
             yield warning
+    for node, health in answers.items():
+        for path, unused in health.get("grown", {}).items():
+            yield (
+                f"{node}: the file system of disk {path} leaves about {format_size(unused)} of its device unused",
+                "on that host: dog node md grow. If you have made the file system yourself, grow it first",
+            )
 
 
 def damage_findings(answers: Answers) -> Iterator[tuple[str, str]]:

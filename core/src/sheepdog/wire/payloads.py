@@ -438,6 +438,10 @@ def pack_paths(paths: Iterable[str]) -> bytes:
     return pack_text(",".join(paths))
 
 
+ONLY_THIS_NODE = b"this node only\0\0"
+"""The variant of a REWEIGHT that leaves the weights of the other nodes alone."""
+
+
 def unpack_paths(body: Buffer) -> tuple[str, ...]:
     """The paths of MD_PLUG and MD_UNPLUG, empty ones left out."""
     return tuple(path for path in unpack_text(body).split(",") if path)

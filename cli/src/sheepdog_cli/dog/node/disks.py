@@ -9,12 +9,12 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from sheepdog.client import admin
-from sheepdog.errors import TransportError
 from sheepdog.model.disk_classes import ANY
 from sheepdog.model.drives import hardware_of
 from sheepdog.model.node import Node
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli import devices
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.names import NO_NAMES, shown_names
 from sheepdog_cli.dog.node import plugging
@@ -23,17 +23,22 @@ from sheepdog_cli.dog.node.info import percent
 from sheepdog_cli.dog.node.plugging import disk_path
 from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
-from sheepdog_cli.dog.session import Session, complain, describe, fail, misuse, name_text
+from sheepdog_cli.dog.session import Session, fail, misuse, name_text
 from sheepdog_cli.dog.values import parse_class
+from sheepdog_cli.sheep.setup.addresses import is_own
 from sheepdog_cli.sizes import format_size
 
-REASONS_BYTES = 4096  # of padding behind the paths, which is the room for the answer
-
 app = Typer(
-    name="md", help="List, add or remove disks.", context_settings=classic("aprAfhT", synopsis="[disks]", commas=True)
+    name="md",
+    help="List, add, remove, replace or grow disks.",
+    context_settings=classic("aprAfhT", synopsis="[disks]", commas=True),
 )
 
 Disks = Annotated[str, Argument(metavar="<disks>")]
+Class = Annotated[
+    str | None, Option("--class", metavar="class", parser=parse_class, help="class of the disks (default: detected)")
+]
+Erase = Annotated[bool, Option("--erase", help="format blank devices and purge directories without asking")]
 
 
 @app.command("info")
@@ -107,43 +112,53 @@ def _disks(session: Session, node: Node | None) -> list[admin.Disk]:
 
 
 @app.command("plug")
-def plug(
-    session: Session,
-    disks: Disks,
-    force: Force = False,
-    disk_class: Annotated[
-        str | None,
-        Option("--class", metavar="class", parser=parse_class, help="class of the disks (default: detected)"),
-    ] = None,
-    erase: Annotated[bool, Option("--erase", help="format blank devices and purge directories without asking")] = False,
-) -> None:
+def plug(session: Session, disks: Disks, force: Force = False, disk_class: Class = None, erase: Erase = False) -> None:
     """Add disks: directories, or blank devices of this host."""
+    variant = _class_variant(session, disk_class)
+    paths = [disk_path(session.host, one) for one in disks.split(",")]
+    paths = list(dict.fromkeys(os.path.realpath(one) if devices.is_device(one) else one for one in paths))
+    found = plugging.check(session, paths)
+    plugging.confirm(list(found.values()), force, erase)
+    plugging.plug(session, paths, found, variant)
+
+
+def _class_variant(session: Session, disk_class: str | None) -> bytes:
     if disk_class is not None and "disk_classes" not in health(session, None):
         fail("This sheep runs a release without disk classes; upgrade it, or omit --class")
-    paths = plugging.prepare([disk_path(session.host, one) for one in disks.split(",")], session.host, force, erase)
-    _change(session, Op.MD_PLUG, ",".join(paths), b"" if disk_class is None else (disk_class or ANY).encode())
+    return b"" if disk_class is None else (disk_class or ANY).encode()
 
 
 @app.command("unplug")
 def unplug(session: Session, disks: Disks, force: Force = False) -> None:
-    """Remove disks."""
-    disks = ",".join(plugging.mounted_at(disk_path(session.host, one), session.host) for one in disks.split(","))
+    """Remove disks, and unmount those that Sheepdog has mounted."""
+    paths = [plugging.named_disk(session, one) for one in disks.split(",")]
     if not force:
         confirm_banner("Caution! Recovery will be triggered after unplugging.")
-    _change(session, Op.MD_UNPLUG, disks)
+    left_over = plugging.release(session, paths)  # from a drain that another host has started, for example
+    if rest := [path for path in paths if path not in left_over]:
+        plugging.change(session, Op.MD_UNPLUG, ",".join(rest))
+        if not plugging.release(session, rest) and not is_own(session.host):
+            plugging.advise_release(session.host, rest)
 
 
-def _change(session: Session, opcode: int, disks: str, variant: bytes = b"") -> None:
-    try:
-        room = REASONS_BYTES if session.knows_extensions() else 0
-        response = session.call(opcode, body=os.fsencode(disks) + bytes(1 + room), variant=variant)
-    except TransportError:
-        fail("Failed to execute request")
-    reasons = [os.fsdecode(reason) for reason in bytes(response.body).split(b"\0") if reason]
-    if response.result == Result.SUCCESS:
-        for reason in reasons:
-            complain(f"Skipped: {reason}")
-    elif reasons or response.result != Result.UNKNOWN:
-        fail(f"Failed to execute request: {'; '.join(reasons) or describe(response.result)}")
-    else:  # only the log of an older sheep has the reason
-        fail("Failed to execute request, look for sheep.log for more information")
+@app.command("replace")
+def replace(
+    session: Session,
+    old: Annotated[str, Argument(metavar="<old>")],
+    new: Annotated[str, Argument(metavar="<new>")],
+    force: Force = False,
+    disk_class: Class = None,
+    erase: Erase = False,
+) -> None:
+    """Replace a dead or working disk, named by path, device or serial number."""
+    from sheepdog_cli.dog.node import replacing
+
+    replacing.replace(session, old, new, _class_variant(session, disk_class), force, erase)
+
+
+@app.command("grow")
+def grow(session: Session) -> None:
+    """Use the whole size of disks whose devices have grown."""
+    from sheepdog_cli.dog.node import replacing
+
+    replacing.grow(session)

@@ -21,11 +21,12 @@ from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.names import shown_names
-from sheepdog_cli.dog.node.plugging import disk_path, mounted_at
+from sheepdog_cli.dog.node.plugging import advise_release, disk_path, mounted_at, unmount
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
+from sheepdog_cli.sheep.setup.addresses import is_own
 
 POLL_S = 0.5
 EXPLAIN_S = 10.0  # between two health checks for problems that may delay a drain
@@ -98,7 +99,12 @@ def drain(
     if not no_wait:
         with failing(f"follow the drain of {what}, which continues"):
             nodes = _follow(cluster, nodes, disk, quiet=as_json)
+    emptied = [disk.rstrip("/")] if disk and not nodes[0].draining_disk and is_own(split_host(address)[0]) else []
+    if unmount(emptied, nodes[0].name):
+        _print(session, nodes, lambda _: f"no longer uses {disk}. It is unmounted, also after a boot.", as_json=as_json)
+        return
     _print(session, nodes, lambda node: _drain_text(node, disk), as_json=as_json)
+    advise_release(host, [disk.rstrip("/")] if disk else [])
 
 
 class Obstacles:
@@ -122,11 +128,11 @@ class Obstacles:
                     complain(f"This may hold up {self._what}: {finding.text}")
 
 
-def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet: bool) -> list[NodeState]:
-    """Returns the states of the nodes when their drain has ended."""
+def await_drain(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet: bool) -> list[NodeState]:
+    """Returns the states of the nodes when their drain has ended, in whatever way."""
     progress = Progress(0, count=True)
     obstacles = Obstacles(cluster, progress, "the drain")
-    ids = {f"{'drain' if disk is None else 'disk-drain'}-{node.name}" for node in nodes}
+    ids = _job_ids(nodes, disk)
     while any(node.draining_disk if disk else node.draining and not node.drained for node in nodes):
         time.sleep(POLL_S)
         job = next((job for job in cluster.list_jobs() if job.id in ids and job.done < job.total), None)
@@ -136,6 +142,16 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
         obstacles.tell()
         nodes = [state for node in nodes for state in cluster.node_states(node.name)]
     progress.set(progress.total)
+    return nodes
+
+
+def _job_ids(nodes: list[NodeState], disk: str | None) -> set[str]:
+    return {f"{'drain' if disk is None else 'disk-drain'}-{node.name}" for node in nodes}
+
+
+def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet: bool) -> list[NodeState]:
+    """As ``await_drain``, but the command ends if the drain was cancelled or has failed."""
+    nodes = await_drain(cluster, nodes, disk, quiet=quiet)
     if disk is None:
         cancelled = any(not (node.drained or node.gateway or node.removed) for node in nodes)
     else:
@@ -143,7 +159,7 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
     if cancelled:
         fail("The drain was cancelled before it had finished; see 'dog node states'")
     for job in cluster.list_jobs(finished=True) if disk is not None else ():
-        if job.id in ids and job.state == FAILED:
+        if job.id in _job_ids(nodes, disk) and job.state == FAILED:
             fail(f"The drain has failed: {job.reason}")
     return nodes
 

@@ -10,7 +10,8 @@ from typing import TypeVar
 from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import ANY
-from sheepdog_cli.devices import Device, examine, is_device
+from sheepdog_cli.devices import Device, is_device
+from sheepdog_cli.disk_check import check_disks, is_in_dev
 from sheepdog_cli.places import store_path
 from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import installed
@@ -160,15 +161,15 @@ def take_disks(given: Given, texts: Sequence[str], base: str) -> tuple[str, ...]
     """
     disks = [os.path.realpath(path) if is_device(path) else path for path in map(take_path, texts)]
     for disk in disks:
-        if disk.startswith("/dev/") and not (is_device(disk) or disk.startswith("/dev/shm/")):
-            raise ConfigError(f"there is no block device {disk}; 'lsblk' lists those of this host")
+        if disks.count(disk) > 1:
+            raise ConfigError(f"the disk {disk} is named twice")
+        if is_in_dev(disk):
+            continue
         if os.path.lexists(disk) and not (os.path.isdir(disk) or is_device(disk)):
             raise ConfigError(f"the disk {disk} is neither a directory nor a block device; correct --disk")
         if not os.path.isdir(os.path.dirname(disk)):
             raise ConfigError(f"there is no directory {os.path.dirname(disk)} for the disk {disk}; is it mounted?")
-        if disks.count(disk) > 1:
-            raise ConfigError(f"the disk {disk} is named twice")
-    given.devices = [examine(disk, base) for disk in disks if is_device(disk)]
+    given.devices = list(check_disks([disk for disk in disks if not os.path.isdir(disk)], base).values())
     mounted = {device.path: device.mount_point for device in given.devices}
     return tuple(mounted.get(disk, disk) for disk in disks)
 

@@ -74,7 +74,8 @@ command on every host, with the same OLD=NEW for all hosts that have moved. The 
     "leave": """\
 Usage: sheep leave [OPTION]...
 Undoes 'sheep init' or 'sheep join' after 'dog node remove' has taken this host out of its cluster. It removes the
-service, the configuration and the cluster's secrets, and keeps the data directories.
+service, the configuration and the cluster's secrets, and unmounts the devices that Sheepdog has mounted. It deletes no
+data.
 """,
 }
 

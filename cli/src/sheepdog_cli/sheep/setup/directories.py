@@ -10,17 +10,17 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import permutations
 
 from sheepdog.daemon.storage.disk_labels import some_files
 from sheepdog.daemon.storage.storedir import OWN_DIRECTORIES, contains
 from sheepdog.errors import ConfigError
 from sheepdog.model.inert import inert
-from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import remove_path
 from sheepdog_cli import devices
 from sheepdog_cli.devices import Device
+from sheepdog_cli.disk_check import check_disks
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.questions import Questions
 
@@ -64,6 +64,7 @@ def claim(settings: Settings, config: str, found: Sequence[Device], questions: Q
                 if not device.blank and devices.mount(device):  # only then can its files be seen
                     undo.callback(devices.unmount, device)
             _check_content(settings, named if erase else ())
+            sys.stderr.writelines(f"Warning: {device.warning}\n" for device in found if device.warning)
             _confirm([device for device in found if device.blank and not erase], questions)
             undo.pop_all()
             for device in found:
@@ -100,8 +101,7 @@ def _stores(settings: Settings) -> Sequence[str]:
 
 
 def _check_content(settings: Settings, erased: Sequence[str]) -> None:
-    for path in erased:
-        _check_erasable(path)
+    check_disks(erased, settings.directory)
     for base in (base for base in settings.bases if base not in erased):
         check_no_member(base)
         taken = [name for pattern in (*OWN_FILES, *OWN_DIRECTORIES) for name in glob.glob(pattern, root_dir=base)]
@@ -122,17 +122,6 @@ def _check_content(settings: Settings, erased: Sequence[str]) -> None:
 def _is_abandoned(base: str) -> bool:
     """Whether a node has started in the directory, and has never been part of a cluster."""
     return os.path.isfile(f"{base}/lock") and os.path.isdir(f"{base}/obj") and not glob.glob("epoch/*", root_dir=base)
-
-
-def _check_erasable(path: str) -> None:
-    real = os.path.realpath(path)
-    for point, _ in linux.mounts():
-        if point != real and f"{point}/".startswith(f"{real.rstrip('/')}/"):
-            raise ConfigError(f"{path} was not erased, because another file system is mounted at {point}")
-    for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with suppress(OSError):
-            if (file := os.readlink(link)).startswith(f"{real}/"):
-                raise ConfigError(f"{path} was not erased, because the process {link.split('/')[2]} uses {inert(file)}")
 
 
 def _confirm(blank: Sequence[Device], questions: Questions) -> None:

@@ -100,8 +100,13 @@ class Settings:
 
 
 def setting_line(key: str, value: object) -> str:
+    """A line of the configuration."""
+    return f"{key} = {quoted(value)}"
+
+
+def quoted(value: object) -> str:
     """JSON writes such values as TOML does, but for one control character."""
-    return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def read(path: str) -> tuple[Settings, str] | None:

@@ -9,8 +9,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from sheepdog.client.connection import format_address
-from sheepdog.daemon.storage.identity_files import forget_host_files
+from sheepdog.daemon.storage.disk_users import node_using
+from sheepdog.daemon.storage.identity_files import DiskRecord, forget_host_files, read_identity
+from sheepdog.daemon.storage.storedir import contains
 from sheepdog.errors import ConfigError
+from sheepdog_cli import devices
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.sheep.setup import files, running, sheep
 from sheepdog_cli.sheep.setup.choices import Given
@@ -20,7 +23,7 @@ from sheepdog_cli.sheep.setup.questions import Questions
 
 
 def leave(given: Given, rest: Sequence[str]) -> None:
-    """This host has no sheep, no service, no configuration and none of the cluster's secrets.
+    """This host has no sheep, no service, no mounts, no configuration and none of the cluster's secrets.
 
     :raises ConfigError: its sheep is a member, or a step failed. The configuration goes last, so the same command
         continues.
@@ -41,12 +44,33 @@ def leave(given: Given, rest: Sequence[str]) -> None:
         host.service.remove(host.config)
     for base in settings.bases:
         running.stop(base)
+    stays = [f"  {path}{_release(path)}\n" for path in _directories(settings)]
     _remove_files(host.config)
     sys.stdout.write(
         "This host no longer has a sheep. Its data was not deleted; remove it before the host joins a cluster again:\n"
-        + "".join(f"  {path}\n" for path in (settings.directory, *settings.disks))
+        + "".join(stays)
         + f"If the cluster still expects this host, run on a member: dog node remove --lost {settings.address}\n"
     )
+
+
+def _directories(settings: Settings) -> list[str]:
+    """The base directory, and every disk that may have data, with those that were plugged later."""
+    known: dict[str, DiskRecord] = {}
+    for base in settings.bases:
+        with suppress(ConfigError):  # the configuration still names the first disks
+            known |= (read_identity(base) or (None, {}))[1]
+    disks = [path for path in (*settings.disks, *known) if not contains(settings.directory, path)]
+    gone = [path for path, disk in known.items() if disk.out and not (devices.is_set_up(path) or os.path.lexists(path))]
+    return list(dict.fromkeys([settings.directory, *(path for path in disks if path not in gone)]))
+
+
+def _release(path: str) -> str:
+    """Unmounts a disk that Sheepdog has mounted, and says where its data is then."""
+    if not devices.is_set_up(path) or node_using(path):
+        return ""
+    device = devices.release(path)
+    erase = f"; 'wipefs --all {device}' makes it blank" if device else ""
+    return f": {device or 'its device'} is unmounted, and no longer in fstab{erase}"
 
 
 def _refuse_members(settings: Settings) -> None:

@@ -43,7 +43,7 @@ from sheepdog.model.policy import CopyPolicy, data_shards, parity_shards
 from sheepdog.model.timestamps import pack_time
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.payloads import ClusterRequest, VdiStateRequest, unpack_i32, unpack_text, unpack_u32
+from sheepdog.wire.payloads import ONLY_THIS_NODE, ClusterRequest, VdiStateRequest, unpack_i32, unpack_text, unpack_u32
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -311,8 +311,11 @@ class Admin:
     # ---- weights
 
     async def reweight(self, request: Request) -> Response:
-        """REWEIGHT: every sheep measures its disks."""
-        await self._sequencer.submit(REWEIGHT)
+        """REWEIGHT: every sheep measures its disks, or only this one."""
+        if (request.variant or b"").startswith(ONLY_THIS_NODE):
+            await self._reweigh()
+        else:
+            await self._sequencer.submit(REWEIGHT)
         return Response()
 
     async def _apply_reweight(self, fields: Fields, sender: NodeId) -> None:

@@ -115,7 +115,8 @@ class Health:
         ``broken_paths`` and ``established``: see ``StandbyPaths``. ``open_volumes``: how many are open through it.
         ``slow``: node -> a ``latencies.Slowness`` as a list; ``symptoms``: node -> a ``sickness.Symptom`` as text;
         ``sick``: node -> why it has stepped aside; ``standby``: this sheep has disks, and does not serve from them yet.
-        ``hardware``: see ``model.drives``.
+        ``hardware``: see ``model.drives``. ``grown``: path -> bytes of its device that its file system does not use.
+        ``gateway``: it was started as one.
         ``shortages``: each a ``Shortage`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
         sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in
         ``interfaces.Recovery``, and ``awaited``: the absent nodes for which all its remaining work waits -> for how
@@ -139,6 +140,7 @@ class Health:
             "excluded": state.excluded,
             "node": state.me.id.text,
             "zone": state.me.zone,
+            "gateway": self._membership.gateway,
             "awaited": [node.text for node in self._membership.awaited() if node != state.me.id],
             "driver_name": self._membership.driver_name,
             "recovery": {

@@ -17,6 +17,7 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, Identity, is_unmounted
 from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point
 from sheepdog.daemon.storage.disk_survey import DROP_FILE, Survey, new_disk
+from sheepdog.daemon.storage.disk_users import node_using
 from sheepdog.daemon.storage.identity_files import (
     UNPLUGGED,
     HostFile,
@@ -89,6 +90,8 @@ class FileIdentity(Identity):
                 raise StoreError(f"{path} contains {own}, which the node needs, and a new disk is erased")
         if contains(self.base, path) and os.path.relpath(os.path.realpath(path), self.base) in OWN_DIRECTORIES:
             raise StoreError(f"{path} is a part of the base directory, and a new disk is erased")
+        if os.path.exists(os.path.join(path, LABEL_FILE)) and (user := node_using(path)):
+            raise StoreError(f"{path} was not erased, because {user}")
 
     def disk_added(self, path: str) -> None:
         with self._lock:

@@ -10,7 +10,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,6 +30,8 @@ REMEMBERED_MAX = 256  # disks; the oldest entries are dropped
 CHARACTERS_MAX = 80  # of a model or serial number
 PATIENCE_S = 1.0  # a health report waits so long for the description of a new disk
 POLL_S = 0.005
+SECTOR_BYTES = 512  # the unit of sysfs, whatever the device's own is
+OVERHEAD, OVERHEAD_BYTES = 0.08, 128 << 20  # ext4 and XFS keep less than this share and these bytes for themselves
 
 
 class BlockDevices:
@@ -48,6 +50,19 @@ class BlockDevices:
             return self.named(linux.mount_source(os.path.realpath(path)))  # btrfs has numbers of its own
         return None
 
+    def unused(self, paths: Iterable[str]) -> list[tuple[str, int]]:
+        """Each mount point whose device has grown, with the bytes that its file system leaves unused."""
+        found = []
+        for path in paths:
+            with suppress(OSError):
+                if os.major(number := os.stat(path).st_dev) and os.path.ismount(path):
+                    size_bytes = _size_bytes(self._sysfs / f"dev/block/{os.major(number)}:{os.minor(number)}")
+                    status = os.statvfs(path)
+                    unused = size_bytes - status.f_blocks * status.f_frsize
+                    if unused > OVERHEAD_BYTES + OVERHEAD * size_bytes:
+                        found.append((path, unused))
+        return found
+
     def numbered(self, major: int, minor: int) -> Hardware:
         """:raises OSError: there is no such device."""
         return self._hardware((self._sysfs / f"dev/block/{major}:{minor}").resolve(strict=True))
@@ -62,7 +77,7 @@ class BlockDevices:
 
     def _hardware(self, device: Path, *others: Path) -> Hardware:
         drives = (drive for one in (device, *others) for drive in self._drives(one))
-        return Hardware(_name(device), tuple(dict.fromkeys(drives)))
+        return Hardware(_name(device), tuple(dict.fromkeys(drives)), _size_bytes(device))
 
     def _drives(self, device: Path) -> Iterator[Drive]:
         device = device.resolve()
@@ -93,6 +108,11 @@ class BlockDevices:
 def _name(device: Path) -> str:
     mapped = _text(device / "dm/name")
     return f"/dev/mapper/{mapped}" if mapped else f"/dev/{device.name.replace('!', '/')}"
+
+
+def _size_bytes(device: Path) -> int:
+    sectors = _text(device / "size")
+    return int(sectors) * SECTOR_BYTES if sectors.isdigit() else 0
 
 
 def _content(file: Path) -> bytes:
