@@ -49,7 +49,7 @@ class _Mail(StreamRequestHandler):
 def _serving(server):
     server.daemon_threads, server.received = True, []
     server.status, server.hanging, server.closing = 200, threading.Event(), threading.Event()
-    server.place = f"127.0.0.1:{server.server_address[1]}"
+    server.place = "{}:{}".format(*server.server_address)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     with server:
         try:
@@ -64,6 +64,6 @@ def web_server():
     return _serving(ThreadingHTTPServer(("127.0.0.1", 0), _Web))
 
 
-def mail_server():
+def mail_server(address="127.0.0.1"):
     """``received`` has each mail. It accepts any login."""
-    return _serving(ThreadingTCPServer(("127.0.0.1", 0), _Mail))
+    return _serving(ThreadingTCPServer((address, 0), _Mail))

@@ -83,6 +83,7 @@ STORIES = {
     ),
     "a planned stop costs the quorum": ([(LOST, 60, {"stopped": [B, C]}), (OK, 60)], [NO_QUORUM[2], WELL]),
     "the quorum is lost": ([(LOST, 2000), (AWAY, 60), (OK, 60)], [NO_QUORUM[2], WELL]),
+    "the quorum is seen to be lost later": ([(SILENT, 15), (LOST, 60)], [NO_QUORUM[2]]),
     "one host after the other": ([(AWAY, 60), (LOST, 60), (AWAY, 60), (OK, 60)], [C_DOWN, NO_QUORUM[2], WELL]),
     "a disk fills": ([(state(full(91, "1.2 GB")), 60), (state(full(97, "400 MB")), 60)], [f"{A}: disk /d1 is 91"]),
     "two disks": (

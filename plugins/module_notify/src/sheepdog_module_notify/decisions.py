@@ -120,7 +120,7 @@ class Delays(NamedTuple):
 
 class Decision(NamedTuple):
     """:param told: what the target knows afterwards, provided that the message arrives.
-    :param news: what has got worse; empty for an all-clear, and for a retry whose cause has ended.
+    :param news: what has got worse, the worst first; empty for an all-clear, and for a retry whose cause has ended.
     """
 
     told: Told
@@ -135,12 +135,13 @@ def decide(history: History, told: Told, delays: Delays) -> Decision:
     well = history.is_healthy_for(delays.after_s)
     keys = [key for key in told.keys if key in present or not (well or history.has_ended(key))]
     due = [one for one in sample.conditions if history.has_lasted(one, delays.of(one.delay))]
-    news = tuple(one for one in due if one.key not in keys)
-    if not (news or told.failure or (well and told.alarm)):
+    is_due = any(one.key not in keys for one in due)
+    if not (is_due or told.failure or (well and told.alarm)):
         return Decision(told.changed(keys=tuple(keys)))
     # The message lists all findings, so the younger ones are no news later. A reboot may still become overdue.
-    listed = [one.key for one in sample.conditions if one in due or not (one.muted or one.delay is Delay.GRACE)]
-    keys = sorted([*dict.fromkeys([*listed, *keys])][: 2 * CONDITIONS_MAX])
+    listed = [one for one in sample.conditions if one in due or not (one.muted or one.delay is Delay.GRACE)]
+    news = tuple(one for one in listed if is_due and one.key not in keys)
+    keys = sorted([*dict.fromkeys([*(one.key for one in listed), *keys])][: 2 * CONDITIONS_MAX])
     return Decision(told.changed(keys=tuple(keys), alarm=not sample.healthy, failure="", missed=""), True, news)
 
 
