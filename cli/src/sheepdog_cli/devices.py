@@ -27,7 +27,7 @@ OPTIONS = "defaults,noatime,nofail"  # a dead disk must not stop the boot
 NOTHING_FOUND = 2  # the exit code of blkid
 SYSTEMD_RUNS = "/run/systemd/system"  # sd_booted(3)
 END_BYTES = 1 << 20  # that are read at each end of a device
-SETTLE_S = 3.0  # udev opens a device briefly after each change, and a node closes the files of a disk in the background
+CLOSE_S = 3.0  # udev opens a device briefly after each change, and a node closes the files of a disk in the background
 UNMOUNT_S = 30.0  # a dead disk can block its unmount for ever
 POLL_S = 0.2
 _PATH = "/usr/sbin:/sbin"
@@ -171,7 +171,7 @@ def release(directory: str) -> str:
     except OSError as error:
         raise ConfigError(f"cannot remove {directory} from {fstab.path()}: {error.strerror}") from None
     source = linux.mount_source(directory) if _is_mount_point(directory) else ""
-    deadline_s = time.monotonic() + SETTLE_S
+    deadline_s = time.monotonic() + CLOSE_S
     while _is_mount_point(directory):
         late = time.monotonic() > deadline_s
         try:
@@ -236,7 +236,7 @@ def _read_ends(path: str, *, exclusive: bool) -> tuple[int, bool]:
 
 def _check_unopened(path: str) -> None:
     """The kernel reports only exclusive users, such as mounts. QEMU and loop devices share a device."""
-    deadline_s = time.monotonic() + SETTLE_S
+    deadline_s = time.monotonic() + CLOSE_S
     while user := _opener(path):
         if time.monotonic() > deadline_s:
             raise ConfigError(f"the device {path} is in use by {user}, and was not changed; is it the right one?")

@@ -90,7 +90,7 @@ class FileIdentity(Identity):
                 raise StoreError(f"{path} contains {own}, which the node needs, and a new disk is erased")
         if contains(self.base, path) and os.path.relpath(os.path.realpath(path), self.base) in OWN_DIRECTORIES:
             raise StoreError(f"{path} is a part of the base directory, and a new disk is erased")
-        if os.path.exists(os.path.join(path, LABEL_FILE)) and (user := node_using(path)):
+        if os.path.exists(os.path.join(path, LABEL_FILE)) and (user := node_using(path, self.record.address)):
             raise StoreError(f"{path} was not erased, because {user}")
 
     def disk_added(self, path: str) -> None:

@@ -33,11 +33,10 @@ class OpenFile(NamedTuple):
 
 
 def open_files() -> Iterator[OpenFile]:
-    """Those of all other processes. Touches no disk."""
+    """Those of all processes. Touches no disk."""
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
         with suppress(OSError):
-            if (pid := int(link.split("/")[2])) != os.getpid():
-                yield OpenFile(pid, link, os.readlink(link))
+            yield OpenFile(int(link.split("/")[2]), link, os.readlink(link))
 
 
 def obstacle(directory: str, node: str = "") -> str | None:
