@@ -3,6 +3,7 @@
 import itertools
 import random
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid, index_of, is_data
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, ON, SICK_HOSTS, Change
@@ -369,6 +371,77 @@ def test_snapshots_and_discards_during_the_absence(on_disk, copies):
         await disk.read(simulation.nodes[2])
 
     on_disk(scenario, copies=copies)
+
+
+def stored_bytes(disk, oid):
+    """Of each shard of the object: its bytes that are no holes, and whether it is reserved."""
+    shards = [(store, key) for store in disk.stores.values() for key in list(store.keys()) if key.oid == oid]
+    return [(sum(length for _, length in store.extents(key)), store.reserved(key)) for store, key in shards]
+
+
+@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), (4, "2:2")])
+def test_trimmed_space_stays_free(on_disk, moved, hosts, copies, monkeypatch):
+    """The holes and the data of one run of changed blocks reach the returning host as what they are."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await simulation.until(lambda: len(disk.state.members) < hosts, "the next epoch")
+        await trio.sleep(1)
+        await disk.guest.trim(0, FIRST)
+        await disk.write(0, 0, BLOCKS)
+
+        await simulation.restart(2)
+        await disk.has_layout()
+        await disk.check()
+
+        assert moved["blocks"] > BLOCKS
+        assert max(stored_bytes(disk, data_oid(disk.vid, 0)))[0] <= BLOCKS * BLOCK
+
+    on_disk(scenario, hosts, copies)
+
+
+@pytest.mark.parametrize("trims", [False, True])
+@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), (4, "2:2")])
+def test_only_a_trim_ends_a_reservation(on_disk, moved, hosts, copies, trims, monkeypatch):
+    """The returning host has as much space as the others, whether the guest has written zeros or trimmed."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
+
+    async def scenario(simulation, disk):
+        await simulation.nodes[0].sheep.objects.create(oid := data_oid(disk.vid, 0), 0, b"")
+        for first in range(0, BLOCKS, 8):  # after a crash, a node would compare the object of a larger write
+            await disk.write(0, first, 8)
+        await trio.sleep(3 * PERIOD_S)
+        await simulation.kill(2)
+        await simulation.until(lambda: len(disk.state.members) < hosts, "the next epoch")
+        await trio.sleep(1)
+        await (disk.guest.trim(0, MiB // 2) if trims else disk.guest.write(0, bytes(MiB // 2)))
+
+        await simulation.restart(2)
+        await disk.has_layout()
+        await disk.check()
+
+        shard_bytes = MiB if copies == 3 else MiB // 2
+        assert moved["blocks"]
+        assert stored_bytes(disk, oid) == [(shard_bytes // 2, False) if trims else (shard_bytes, True)] * hosts
+
+    on_disk(scenario, hosts, copies)
+
+
+def test_a_resync_keeps_holes(on_disk):
+    """One replica has missed a discard."""
+
+    async def scenario(simulation, disk):
+        await disk.guest.write(0, b"x" * FIRST)
+        sheep, key = simulation.nodes[0].sheep, ShardKey(data_oid(disk.vid, 0))
+        primary = next(node for node in simulation.nodes if node.sheep.placer.placement(key.oid).here)
+        disk.stores[primary.number].discard(key, offset_bytes=0, length_bytes=FIRST, durable=True)
+
+        assert await result_of(sheep.batcher, partial(sheep.recovery.request_resync, key.oid)) == 0
+
+        assert stored_bytes(disk, key.oid) == [(BLOCKS * BLOCK, False)] * 3
+
+    on_disk(scenario, 3)
 
 
 def test_switching_it_off_ends_the_layout(on_disk):

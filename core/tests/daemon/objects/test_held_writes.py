@@ -11,6 +11,7 @@ import pytest
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.replica import Replica
+from sheepdog.wire.peer_messages import ReplicaDiscard
 from sheepdog.wire.results import Result
 
 from ..data_plane import random_bytes
@@ -109,7 +110,7 @@ class _Scene:
     """A replica node that lacks one object, and two writes that wait for it."""
 
     def __init__(self):
-        self.state = SimpleNamespace(epoch=5)
+        self.state = SimpleNamespace(epoch=5, object_bytes_max=lambda: OBJECT)
         self.missing = True
         self.applied, self.answers, self.fetches = [], [], []
         self.connection = SimpleNamespace(open=True, applied=deque())
@@ -117,6 +118,7 @@ class _Scene:
             may_find=lambda _: True, has_no_room=lambda _: False, fetch=lambda _, __, done: self.fetches.append(done)
         )
         shards = SimpleNamespace(write=self.store, try_write=lambda *_: None)
+        shards.discard = lambda key, offset, length, done: self.store(key, ("discard", offset, length), b"", done)
         self.replica = Replica(self.state, shards, None, DivergentObjects(), recovery)
         self.write(1)
         self.write(2)
@@ -144,6 +146,15 @@ def test_order_is_kept_after_the_copy_came():
     scene.fetches[0](0)
     scene.write(4)
     assert (scene.applied, scene.answers) == ([1, 2, 3, 4], [0, 0, 0, 0])
+
+
+def test_a_held_discard_stays_one():
+    """As a write of zeros, it would take the space that the other replicas free."""
+    scene = _Scene()
+    scene.replica.discard(scene.connection, ReplicaDiscard(KEY.oid, 0, 8192, 3, 3, 1), lambda *_: None)
+    scene.missing = False
+    scene.fetches[0](0)
+    assert scene.applied == [1, 2, ("discard", 0, 8192)]
 
 
 @pytest.mark.parametrize(

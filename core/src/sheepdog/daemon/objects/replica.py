@@ -41,6 +41,7 @@ class _HeldWrite(NamedTuple):
     offset: int
     data: Buffer
     done: Done
+    discarded_bytes: int = 0  # of a discard, which has no data
 
 
 class Replica:
@@ -118,13 +119,13 @@ class Replica:
         self._divergent.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
 
     def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
-        """Turns a range of a replica into zeros. If the replica must still be fetched, this is a write of zeros."""
+        """Turns a range of a replica into zeros. If the replica must still be fetched, it is held like a write."""
         self._divergent.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)
         key, epoch = ShardKey(discard.oid, REPLICA), self._state.epoch
 
         def ended(result: int, _: object = None) -> None:
             if result == Result.NO_OBJ:
-                self._ended(_HeldWrite(connection, epoch, key, discard.offset, bytes(discard.length), done), result)
+                self._ended(_HeldWrite(connection, epoch, key, discard.offset, b"", done, discard.length), result)
             else:
                 done(result, None)
 
@@ -167,5 +168,7 @@ class Replica:
             elif result:
                 # The primary then resyncs the object, which brings the replica.
                 write.done(Result.NO_SPACE if result == Result.NO_SPACE else Result.NO_OBJ, None)
+            elif write.discarded_bytes:
+                self._shards.discard(key, write.offset, write.discarded_bytes, write.done)
             else:
                 self._shards.write(key, write.offset, write.data, write.done)

@@ -25,6 +25,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreFull
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.results import Result
 
 
@@ -34,6 +35,7 @@ class _Object:
 
     :param wanted: the indexes of its standby shards.
     :param parts: by shard index, the content of each run of blocks.
+    :param may_be_reserved: not all sources have said that their shards have no reservation.
     """
 
     placement: Placement
@@ -41,6 +43,7 @@ class _Object:
     wanted: set[int] = field(default_factory=set)
     parts: dict[int, list[bytes]] = field(default_factory=dict)
     asked: set[NodeId] = field(default_factory=set)
+    may_be_reserved: bool = False
 
     @property
     def is_complete(self) -> bool:
@@ -65,6 +68,7 @@ class _Object:
 
     def runs_of(self, index: int) -> Iterator[tuple[int, Buffer]]:
         """The offset and the content of each run in that shard."""
+        assert self.is_complete, "too few shards are there to compute the blocks"
         for number, (offset, _) in enumerate(_runs(self.blocks)):
             parts = {at: runs[number] for at, runs in self.parts.items()}
             yield offset, parts[index] if index in parts else shard_from(self.placement.scheme, parts, index)
@@ -94,6 +98,7 @@ class BlockCopier:
         """
         objects: dict[int, _Object] = {}
         for key, bitmap in blocks.items():
+            assert bitmap >= 0, f"oid={key.oid:016x} has changed as a whole, so no blocks bring it up to date"
             placement = self._placer.placement(key.oid)
             if placement.identical or (placement.scheme.field_polynomial and self._release(key)):
                 objects.setdefault(key.oid, _Object(placement, bitmap)).wanted.add(key.index)
@@ -109,8 +114,10 @@ class BlockCopier:
                 return
             if answer["busy"]:
                 self._pace.source_busy()
-            for key, runs in zip(keys, messages.sequence(answer, "runs"), strict=True):
+            reserved = answer.get("reserved") or [True] * len(keys)  # release 1.4 does not say
+            for key, runs, is_reserved in zip(keys, messages.sequence(answer, "runs"), reserved, strict=True):
                 if runs is not None:
+                    objects[key.oid].may_be_reserved |= is_reserved
                     objects[key.oid].parts[key.index] = runs
                     self._pace.received(sum(map(len, runs)))
 
@@ -140,17 +147,17 @@ class BlockCopier:
         store, written = self._writer.shards.store, []
         for key in keys:
             with suppress(ObjectNotFound, StoreFull):
+                keeps_space = objects[key.oid].may_be_reserved and store.reserved(key)
                 for offset, data in objects[key.oid].runs_of(key.index):
-                    if any(data):
-                        store.write(key, data, offset_bytes=offset, durable=False)
-                    elif len(data):
-                        store.discard(key, offset_bytes=offset, length_bytes=len(data), durable=False)
+                    _store_run(store, key, offset, memoryview(data), keeps_space=keeps_space)
                 written.append(key)
         store.sync(written)
         return written
 
     async def answer(self, query: ChangedBlocksQuery) -> Fields:
         """For each shard the content of its runs of blocks, or ``None`` unless it is served here, and verified.
+
+        ``reserved`` says which of them have all their space.
 
         :raises RequestError: AGAIN, this node is in another epoch.
         """
@@ -160,23 +167,36 @@ class BlockCopier:
         locate = self._placer.locator(self._state.ring)
         served = {key for key in query.keys if locate(key.oid) == key.index and not shards.is_gated(key)}
         asked = zip(query.keys, query.blocks, strict=False)
-        runs = await self._executor.run(
-            lambda: [_read(shards.store, key, blocks) if key in served else None for key, blocks in asked]
+        found = await self._executor.run(
+            lambda: [_read(shards.store, key, blocks) if key in served else (None, False) for key, blocks in asked]
         )
-        return {"runs": runs, "busy": self._pace.busy_here()}
+        runs, reserved = [runs for runs, _ in found], [reserved for _, reserved in found]
+        return {"runs": runs, "reserved": reserved, "busy": self._pace.busy_here()}
 
 
-def _read(store: LocalStore, key: ShardKey, blocks: int) -> list[bytes] | None:
+def _store_run(store: LocalStore, key: ShardKey, offset: int, data: memoryview, *, keeps_space: bool) -> None:
+    """Blocks of zeros become holes, unless the shard keeps its space: a discard would end its reservation."""
+    done = 0
+    for begin, end in (*([(0, len(data))] if keeps_space else nonzero_runs(data, 0)), (len(data), len(data))):
+        if done < begin:
+            store.discard(key, offset_bytes=offset + done, length_bytes=begin - done, durable=False)
+        if begin < end:
+            store.write(key, data[begin:end], offset_bytes=offset + begin, durable=False)
+        done = end
+
+
+def _read(store: LocalStore, key: ShardKey, blocks: int) -> tuple[list[bytes] | None, bool]:
+    """The content of each run, and whether the shard is reserved."""
     found = []
     with suppress(ObjectNotFound, ShardCorrupt):
         for offset, length in _runs(blocks):
             buffer = memoryview(bytearray(length))
             count = store.read_into(key, buffer, offset_bytes=offset)
             if not store.vouched(key, offset_bytes=offset, length_bytes=count):
-                return None
+                return None, False
             found.append(bytes(buffer[:count]))
-        return found
-    return None
+        return found, store.reserved(key)
+    return None, False
 
 
 def _runs(blocks: int) -> Iterator[tuple[int, int]]:

@@ -58,6 +58,7 @@ Done: TypeAlias = Callable[[int], None]
 InspectAll: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Inspection]]]
 
 PUSH_BYTES_MAX = 16 << 20  # releases up to 1.2 push larger objects in pieces
+ZEROS_BYTES_MAX = 64 << 10  # that a resync writes in place of holes
 TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
@@ -105,7 +106,11 @@ class Resyncer:
 
     def resync(self, oid: int, done: Done) -> None:
         """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
+        assert self._is_alone(oid), f"a write to oid={oid:016x} could come between the steps of its resync"
         self._spawn(self._run, oid, done)
+
+    def _is_alone(self, oid: int) -> bool:
+        return self._references.gateway().primary.queues.is_exclusive(oid)
 
     async def _run(self, oid: int, done: Done) -> None:
         result: int = Result.NETWORK_ERROR
@@ -269,7 +274,7 @@ class Resyncer:
             self._shared.divergent.oids[key.oid] = None
         view = memoryview(content)
         theirs = await self._hashes(node, key, len(view), placement)
-        pieces = await self._differing(view, theirs)
+        pieces = await self._differing(view, theirs, keeps_holes=self._state.thin and not reserved)
         opcode = Op.WRITE_PEER
         if pieces is None:
             # The new replica is live at once: its node serves it, and spreads it if it is the next primary. So one
@@ -292,11 +297,18 @@ class Resyncer:
             return None  # the push reports it
         return None if theirs.content is None else theirs
 
-    async def _differing(self, content: memoryview, theirs: Answer | None) -> list[tuple[int, int]] | None:
-        """The ranges in which that replica differs; ``None`` if it has to be replaced as a whole."""
+    async def _differing(
+        self, content: memoryview, theirs: Answer | None, *, keeps_holes: bool
+    ) -> list[tuple[int, int]] | None:
+        """The ranges in which that replica differs; ``None`` if it has to be replaced as a whole.
+
+        :param keeps_holes: zeros must take no space there. Written ones would, but those of a new replica do not.
+        """
         if theirs is None or theirs.content is None or not theirs.encoded:
             return None
         plan = await self._executor.run(partial(differences.plan, content, theirs.content, towards_listed=False))
+        if plan is not None and keeps_holes and sum(end - begin for begin, end in plan.zeros) > ZEROS_BYTES_MAX:
+            return None
         # Without any difference it is the checksums that are wrong, and a new replica gets new ones.
         return None if plan is None else sorted(plan.runs + plan.zeros) or None
 
@@ -327,6 +339,7 @@ class Resyncer:
 
     def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
         """Reads an erasure-coded object from wherever its shards are. The caller must be alone in its write queue."""
+        assert self._is_alone(oid), f"the shards of oid={oid:016x} could be from before and after a write"
         self._spawn(self._decode, oid, offset, length, done)
 
     async def _decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
