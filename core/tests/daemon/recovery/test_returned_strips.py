@@ -28,8 +28,11 @@ def make_store(number):
     return MemoryStore(StoreOptions((f"/d{number}",)), MemoryMedium())
 
 
-async def content_after(monkeypatch, reached, *absences):
-    """A write reaches some nodes. In each of the next epochs some nodes are absent, and then all are back."""
+async def content_after(monkeypatch, reached, *absences, resynced=None):
+    """A write reaches some nodes. In each of the next epochs some nodes are absent, and then all are back.
+
+    :param resynced: the numbers of the absences in which the write is resolved, if not all.
+    """
     async with world(4, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
         oid = made.object_on(0, 1, 2, copies=3)
         await made.sheep[0].objects.create(oid, 0, OLD)
@@ -49,10 +52,11 @@ async def content_after(monkeypatch, reached, *absences):
         with monkeypatch.context() as patch:
             patch.setattr(Resyncer, "push_shard", too_slow)
             patch.setattr(Resyncer, "_push_patch", too_slow)
-            for absent in absences:
+            for at, absent in enumerate(absences):
                 await made.change(*(member for member in range(4) if member not in absent))
-                plane = made.sheep[3]
-                await result_of(plane.batcher, partial(plane.recovery.request_resync, oid))
+                plane = made.sheep[max({0, 3} - absent)]
+                if resynced is None or at in resynced:
+                    await result_of(plane.batcher, partial(plane.recovery.request_resync, oid))
             await made.change(0, 1, 2, 3)
         await made.recovered()
         return bytes(await made.sheep[3].objects.read(oid, 0, 512))
@@ -103,3 +107,8 @@ async def test_a_shard_that_became_stale_in_the_current_epoch():
         assert await result_of(plane.batcher, partial(plane.recovery.request_resync, oid)) == 0
 
         assert plane.shards.store.exists(ShardKey(oid, 1))
+
+
+async def test_a_node_without_the_write_proves_that_no_other_followed(monkeypatch):
+    """For one epoch, the node that has missed the write takes the place of another. It gets no shard then."""
+    assert await content_after(monkeypatch, {0, 1}, {1, 3}, {2, 3}, {3}, resynced=(1,)) == NEW

@@ -96,6 +96,7 @@ class Found:
     def add(self, index: int, node: NodeId, answer: Answer) -> None:
         """Adds the content of ``node``'s answer as a part."""
         assert answer.content is not None, "an answer without content is no part"
+        assert index not in self.parts, "an older version would replace the part that was found first"
         self.parts[index], self.sources[index] = answer.content, (node, answer.version)
         self.incoming, self.sums = answer.incoming, answer.sums if index == REPLICA else None
         self.vouched = self.vouched and answer.vouched
@@ -176,6 +177,7 @@ class Finder(Asker):
         if found.passed_over and len(found.parts) < need:
             self._still(epoch)
             found = await walk(returned=True, behind=await self._behind(oid))
+        assert not (found.removed and found.parts), f"oid={oid:016x} would return after its removal"
         return found
 
     async def _behind(self, oid: int) -> dict[NodeId, int]:
@@ -202,7 +204,7 @@ class Finder(Asker):
     ) -> Found:
         """As ``find``. Without ``returned``, nodes that have left and returned since an epoch count as absent.
 
-        :param behind: nodes whose shards are not used for the epochs before these.
+        :param behind: nodes whose shards are not used for the epochs before these. That they lack one still counts.
         """
         state = self._state
         epoch = state.epoch
@@ -244,9 +246,6 @@ class Finder(Asker):
                 if node in away and not returned:
                     found.passed_over = True
                     continue
-                if behind and older < behind.get(node, 0):
-                    found.doubtful, found.since = True, found.since or older
-                    continue
                 if skip_own and older == epoch and node == state.me.id:
                     proved = proved or older > self._lossy()
                     continue
@@ -260,6 +259,9 @@ class Finder(Asker):
                         continue
                     newest[node, index] = answer
                     removed = max(removed, answer.removed)
+                if behind and older < behind.get(node, 0) and (answer.content is not None or answer.corrupt):
+                    found.doubtful, found.since = True, found.since or older
+                    continue
                 if answer.corrupt:
                     found.corrupt = True
                     found.since = found.since or older
