@@ -557,3 +557,14 @@ def test_change_that_fills_the_disk_leaves_the_old_bytes(machine, monkeypatch, l
     assert set(machine.get(STRIP)) == set(b"a")
     machine.crash()
     assert set(machine.get(STRIP)) == set(b"a") or machine.log.undo().records[STRIP.oid].pieces == record.pieces
+
+
+def test_a_change_that_is_too_large_for_the_log(machine):
+    """A replay does not write an earlier, small change over it."""
+    machine.put(STRIP, bytes(MiB))
+    assert machine.change(1, 0, b"old") is None
+    assert machine.change(2, 0, b"n" * (MiB - 1)) is None
+
+    machine.crash()
+
+    assert machine.get(STRIP)[:4] == b"nnnn"

@@ -278,10 +278,11 @@ class UndoLog(CodedLog):
         # The entries have the old bytes, and a header and trailer each.
         return length <= INLINE_BYTES_MAX and journal.ready(length + len(changes) * entry_bytes(4096))
 
-    def _before_unjournaled(self, key: ShardKey) -> None:
-        if self._log.synced and self._journal.mentions(key):
-            self._checked.sync([key])
-            self._journal.add(JournalKind.FORGET, key)  # is committed together with the undo entry
+    def _before_unjournaled(self, key: ShardKey) -> int:
+        if not (self._log.synced and self._journal.mentions(key)):
+            return 0
+        self._checked.sync([key])
+        return self._journal.add(JournalKind.FORGET, key)
 
     def _redo(self, change: CodedChange) -> bool:
         return self._log.synced and change.size_bytes <= REDO_BYTES_MAX

@@ -154,16 +154,17 @@ class CodedLog:
             return self.write_coded(changes[:half]) + self.write_coded(changes[half:])
         self._flush_past(change.record.key for change in changes)
         redos = [change.staged is not None or self._redo(change) for change in changes]
+        cancelled = 0  # a change that is too large for an entry of its own needs this one committed too
         for change, redo in zip(changes, redos, strict=True):
             if not redo:
-                self._before_unjournaled(change.record.key)
+                cancelled = self._before_unjournaled(change.record.key) or cancelled
             elif change.staged is not None and self._given.synced and change.record.key in self._dirty:
                 self._flush([change.record.key])  # the old content that is kept must survive a power loss
         numbers = journal.add_coded(changes, redos)
         freed = journal.freed()
         try:
             try:
-                logged = any(numbers) and journal.commit(max(numbers))
+                logged = bool(last := max(cancelled, *numbers, 0)) and journal.commit(last)
             except StoreError as error:
                 for change in changes:
                     self._give_up(change)
@@ -190,8 +191,12 @@ class CodedLog:
         """Whether ``write_coded`` would return without waiting for a lock or a disk."""
         return False
 
-    def _before_unjournaled(self, key: ShardKey) -> None:
-        """Is called before a shard changes outside the journal, which must not replay older changes over it."""
+    def _before_unjournaled(self, key: ShardKey) -> int:
+        """Is called before a shard changes outside the journal, which must not replay older changes over it.
+
+        Returns the number of an entry that the caller must commit first, or 0.
+        """
+        return 0
 
     def _redo(self, change: CodedChange) -> bool:
         """Whether the new bytes are journaled as well."""
