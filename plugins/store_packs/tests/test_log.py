@@ -274,3 +274,15 @@ def test_accepting_a_shard_during_a_large_write(store, disk, monkeypatch):
     for image in images:
         with closing(thin_store(image)) as again:
             assert [*again.bad_blocks(ONE)] == []
+
+
+def test_a_replay_flushes_the_log_before_it_frees_blocks(store, disk, monkeypatch):
+    """The killed process may not have flushed the record of the discard. A power cut would bring the blocks back."""
+    store.discard(ONE, offset_bytes=0, length_bytes=BLOCK, durable=True)
+    image, punch = killed(disk, disk.with_name("image")), PackFiles.punch
+    events = record_flushes(monkeypatch)
+    monkeypatch.setattr(PackFiles, "punch", lambda *what: (events.append("punch"), punch(*what)))
+
+    thin_store(image).close()
+
+    assert events.index("log") < events.index("punch")

@@ -169,6 +169,9 @@ class OpenedDisk(LoggedDisk):
                     self._options.before_loss(left.damage)
                 logger.error("%s; the node replays only the data that is left, and other hosts repair it", left.damage)
                 salvage.keep_log(self.directory, left.damage, [f"{self.directory}/{log_format.FILE}"])
+            elif left.records:  # the replay frees blocks, and a killed process may not have flushed its last record
+                with file_io.opened(f"{self.directory}/{log_format.FILE}", os.O_RDONLY) as fd:
+                    os.fsync(fd)
             rows = self._restore_rows(Batch() if left.damage else replay.rows_of(left.records))
             self._open_checksums(left.header, valid=has_checksums)
             self._restore_blocks(left.records, rows, frees=not left.damage)
