@@ -73,6 +73,7 @@ class BlockRecord:
         :param unfinished: the objects with changes that some replica node may lack.
         """
         last = self._open
+        assert epoch >= last.epoch, f"a period of epoch {epoch} follows one of epoch {last.epoch}"
         self._open = _Period(
             last.number + 1, epoch, {oid: last.changes[oid] for oid in unfinished if oid in last.changes}
         )

@@ -95,6 +95,7 @@ class CatchUp:
         self._behind = dict.fromkeys(recent, WHOLE)
 
     def _begin(self, valid: int, since: int, zones: int) -> None:
+        assert valid > 0, "a restart would not know that the shards are on standby"
         progress = self._shared.notes.progress
         progress.standby, progress.standby_zones = valid, zones
         self._sources, self._behind = ChangeSources(self._state, self._ask, since), {}
@@ -194,6 +195,7 @@ class CatchUp:
 
         :param last: nothing is left for another round.
         """
+        assert self._working.locked(), "two rounds could apply the changes of one block in the wrong order"
         missing: list[ShardKey] = []
         behind, shards, standby = self._behind, self._shards, self._standby
         blocks_left = LAST_BLOCKS_MAX
@@ -264,6 +266,7 @@ class CatchUp:
             logger.info("the standby shards may have missed any write, and are compared with the others")
             await self._marker.retire(lambda key: progress.standby if key in standby else None)
         else:
+            assert not self._behind, f"standby shards would serve without the changes of {len(self._behind)} objects"
             await self._executor.run(self._shards.store.sync_stale)
         progress.standby = 0
         await self._shared.save(self._executor)

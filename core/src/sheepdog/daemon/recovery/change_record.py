@@ -91,6 +91,7 @@ class ChangeRecord:
             self._epochs, self._ctime, self._absent = {}, state.ctime, set()
             self._blocks = self._shards.written = None
         if stores and state.epoch not in self._epochs:
+            assert max(self._epochs, default=state.epoch - 1) == state.epoch - 1, "the record would skip an epoch"
             recent = self._shared.divergent.recent().union(key.oid for key in self._shards.changing())
             self._epochs[state.epoch] = _Epoch(state.ring, bitmaps_of(recent))
             self._continue_blocks(self._epochs.get(state.epoch - 1, self._epochs[state.epoch]).ring, recent)
@@ -116,6 +117,7 @@ class ChangeRecord:
         return self._shared.divergent.unfinished(self._logs()).union(key.oid for key in self._shards.changing())
 
     def _cut(self, blocks: BlockRecord) -> None:
+        assert self._shards.written is not None, "the record of blocks is told of no write"
         blocks.cut(max(self._epochs), self.unfinished())
 
     def _collect(self) -> None:

@@ -131,6 +131,7 @@ class Completion:
 
     def purge_soon(self, again: bool) -> None:
         """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
+        assert self._shared.progress.clean_epoch == self._state.epoch, "a member may still need the stale shards"
         if self._purger is not None:
             self._spawn(self._purger.purge, self._shared.generation, again)
         self._sweep()  # for volumes that were deleted before or during the recovery

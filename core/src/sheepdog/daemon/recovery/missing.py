@@ -247,6 +247,8 @@ class Missing:
 
     async def _take(self, key: ShardKey, found: Found, placement: Placement, generation: int) -> int:
         """Stores the shard that was found, if it still belongs here."""
+        assert placement.identical, "only the primary may put an erasure-coded shard together"
+        assert not found.removed and (found.parts or found.own), f"no version of oid={key.oid:016x} was found"
         if not await self._references.again(key.oid, found.version):
             return Result.NO_OBJ
         if refusal := self._refusal(key, generation):

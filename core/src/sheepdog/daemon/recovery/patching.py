@@ -37,6 +37,7 @@ Patches: TypeAlias = dict[int, tuple[int, bytes]]
 def shard_from(scheme: RedundancyScheme, parts: Mapping[int, Buffer], index: int) -> Buffer:
     """The shard that belongs to the parts. Where these disagree, those with the lowest indexes count."""
     known = {at: parts[at] for at in sorted(parts)[: scheme.shards_to_read]}
+    assert index in known or len(known) == scheme.shards_to_read, "too few shards would decode to garbage"
     return known[index] if index in known else scheme.rebuild(index, known)
 
 

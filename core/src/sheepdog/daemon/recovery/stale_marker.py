@@ -114,6 +114,7 @@ class StaleMarker:
 
         The rings do not show the former standby shards. Those that the node does not serve would miss writes.
         """
+        assert not self._shared.standby, "the gate would open for shards that lack writes"
         self._checked = None
         if len(self._rings) <= 1 and not self._given_again():
             self._shards.gate = None

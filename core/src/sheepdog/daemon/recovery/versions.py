@@ -85,6 +85,7 @@ class StaleIndex:
 
     def retire(self, key: ShardKey, epoch: int) -> None:
         """Marks the live shard stale, if it exists. A concurrent reader always finds one of the two versions."""
+        assert epoch < LIVE, "the stale version would pass for a live one"
         with self._moving:
             if not self._add(key, epoch) and not self._store().exists(key):
                 return  # it was marked stale under that epoch before, and that version stays
