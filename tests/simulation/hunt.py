@@ -17,6 +17,8 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from ..mutations.probes import Probes, files_of, union
+from ..mutations.subjects import BRANCHES
 from .product.plan import SEEDS_PER_CLUSTER, Plan
 from .product.runner import CHECKOUT, Runner
 
@@ -38,7 +40,10 @@ def parse(words):
     parser.add_argument("--plan", type=ast.literal_eval, default={}, help="fields of the plan, as a Python dictionary")
     parser.add_argument("--log", action="store_true", help="print all requests and the logs of all nodes")
     parser.add_argument("--keep", metavar="DIRECTORY", type=Path, help="write the logs of each failed seed there")
+    parser.add_argument("--branches", action="store_true", help="list the branches of the product that no seed takes")
     options = parser.parse_args(words)
+    if options.branches:
+        options.plan["probed"] = files_of(BRANCHES)
     if options.minutes is None and options.seeds is None:
         parser.error("give --minutes or --seeds")
     if options.jobs < 1:
@@ -93,16 +98,19 @@ def show(outcome, options):
 def main(words):
     options, began_s = parse(words), time.monotonic()
     deadline_s = float("inf") if options.minutes is None else began_s + 60 * options.minutes
-    count, failed, seen = 0, [], Counter()
+    count, failed, seen, reached = 0, [], Counter(), []
     with suppress(KeyboardInterrupt):
         for outcome in outcomes(options, deadline_s):
             show(outcome, options)
             count += 1
+            reached += [outcome.reached] * bool(outcome.reached)
             failed += [outcome.plan.seed] * bool(outcome.failure)
             seen.update({*(f"shape {feature}" for feature in outcome.plan.features), *outcome.marks})
     print("Seeds with each shape, fault, command and mark:")
     for name in sorted(seen, key=lambda name: (not name.startswith(("shape", "fault", "command")), name)):
         print(f"{seen[name]:6} {name}")
+    if reached:
+        print(*Probes(options.plan["probed"]).report(union(reached)), sep="\n")
     rate = 60 * count / (time.monotonic() - began_s)
     print(f"{count} seeds, {rate:.1f} a minute; {len(failed)} failed", *failed)
     return 1 if failed or not count else 0

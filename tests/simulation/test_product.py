@@ -4,20 +4,37 @@ A change of the product changes what a seed does. So a test that needs a rare ev
 until one has reached it. Every seed on the way must pass.
 """
 
+import ast
 import os
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
 
+from ..mutations.probes import files_of
 from .product import limits
-from .product.plan import DATA_DISK, PLAIN, REDUNDANCIES, TWO_DISKS, TWO_NODES, WITNESS, Plan
+from .product.marks import LOGGED
+from .product.plan import (
+    DATA_DISK,
+    ENCRYPTED,
+    ORDINARY,
+    PLAIN,
+    PREALLOCATED,
+    REDUNDANCIES,
+    TWO_DISKS,
+    TWO_NODES,
+    WITNESS,
+    WRITE_BACK,
+    Plan,
+)
 from .product.runner import CHECKOUT, Runner
 
 SEEDS = range(32)
+LEVELS = ("info", "warning", "error")
 THREE, TWO = (PLAIN,) * 3, (PLAIN, PLAIN, WITNESS)
-SMALL = {"rounds": 1, "object_bytes": 1 << 20, "commands": ("snapshot",)}
+SMALL = {"rounds": 1, "object_bytes": 1 << 20, "commands": ("snapshot",), "sequence": "", "volume": ORDINARY}
 
 
 def case(name, marks, *, slow=True, **fixed):
@@ -38,6 +55,15 @@ CASES = [
         "bad_bits", ["fault bad_bits"], slow=False,
         hosts=(PLAIN, TWO_DISKS), redundancies=("2",), faults=("bad_bits",),
     ),
+    case(
+        "reboot", ["a degraded write", "a layout ends", "rule: a change is recorded for an absent node"], slow=False,
+        hosts=THREE, redundancies=("3",), sequence="reboot", degraded_writes=True, period_s=2.0, volume=PREALLOCATED,
+    ),
+    case(
+        "write_back", ["rule: a flushed write is durable", "standby replicas are given up"],
+        hosts=THREE, redundancies=("3",), faults=("kill",), degraded_writes=True, volume=WRITE_BACK, rounds=2,
+    ),
+    case("encrypted", ["volume encrypted"], hosts=TWO, redundancies=("2",), faults=("kill",), volume=ENCRYPTED),
     case(
         "hanging_disk", ["a node leaves for a hanging disk"],
         hosts=TWO, redundancies=("2",), faults=("hanging_disk",),
@@ -72,23 +98,49 @@ def test_faults(runner, marks, fixed):
     pytest.fail(f"no seed has reached {missing}")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("bug", "symptom"),
-    [
-        ("log_is_not_flushed", "a read returned|has logged|gets error"),
-        ("packs_are_not_flushed", "a read returned|has logged|gets error"),
-        ("vote_is_not_stored", "has not stored that vote"),
-    ],
-)
-def test_planted_bug(runner, bug, symptom):
-    """The simulation finds a missing flush by a power cut of all hosts that loses everything unflushed."""
-    fixed = SMALL | {"hosts": TWO, "redundancies": ("2",), "faults": ("outage",), "survivals": (0.0,), "planted": bug}
+def bug(name, symptom, *, slow=True, **fixed):
+    usual = {"hosts": TWO, "redundancies": ("2",), "faults": ("outage",), "period_s": 2.0, "degraded_writes": True}
+    return pytest.param(symptom, SMALL | usual | fixed | {"planted": name}, id=name, marks=[pytest.mark.slow] * slow)
+
+
+BUGS = [
+    bug("log_is_not_flushed", "a record that is not durable", slow=False),
+    bug("packs_are_not_flushed", "a power cut"),
+    bug("vote_is_not_stored", "has not stored that vote"),
+    bug("log_is_replayed_in_file_order", "the last", log_bytes=512 << 10, period_s=30.0, rounds=2),
+    bug("checkpoint_frees_before_checksums_are_flushed", "frees the records"),
+    bug("large_overwrites_are_not_flushed", "a power cut"),
+    bug("snapshot_does_not_drain_writes", "is taken during"),
+    bug("entries_are_acknowledged_before_their_flush", "has not stored it", slow=False),
+    bug("discards_are_not_recorded", "has not recorded", hosts=THREE, redundancies=("3",), sequence="reboot"),
+    bug("degraded_writes_reach_one_replica", "acknowledged by 1 zones", hosts=(PLAIN,) * 4, sequence="reboot"),
+    bug("old_replica_is_taken", "serves", sequence="relay"),
+]
+
+
+@pytest.mark.parametrize(("symptom", "fixed"), BUGS)
+def test_planted_bug(runner, symptom, fixed):
+    """The first seed that fails names the rule that the bug breaks."""
     failures = (runner.run(Plan.draw(seed, **fixed)).failure for seed in SEEDS)
 
-    found = next(filter(None, failures), "no seed has failed")
+    assert symptom in next(filter(None, failures), "no seed has failed")
 
-    assert any(words in found for words in symptom.split("|")), found
+
+def test_every_mark_matches_a_log_line():
+    """A mark that nothing logs could never be reached, and a hunt would not say why."""
+    paths = files_of(["core/src/**/*.py", "plugins/cluster_raft/src/*/*.py", "plugins/store_packs/src/*/*.py"])
+    sources = [text for path in paths if "logger." in (text := (CHECKOUT / path).read_text())]
+    calls = [node for text in sources for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call)]
+    logged = [
+        call.args[0]
+        for call in calls
+        if isinstance(call.func, ast.Attribute) and call.func.attr in LEVELS and call.args
+    ]
+    templates = [one.value for one in logged if isinstance(one, ast.Constant)]
+
+    alternatives = [one for pattern in LOGGED.values() for one in pattern.split("|")]
+
+    assert [one for one in alternatives if not any(re.search(one, text) for text in templates)] == []
 
 
 def test_every_hunt_has_every_shape():

@@ -4,12 +4,13 @@ A command about volumes is repeated until it succeeds. The cluster may refuse on
 """
 
 import os
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 import cbor2
 
 from sheepdog.client import admin, orders
 from sheepdog.client.management import Client
+from sheepdog.client.volume import Inode, Piece, Volume
 from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.policy import CopyPolicy
@@ -21,12 +22,25 @@ from sheepdog_cli.dog.cluster.formatting import make
 from sheepdog_cli.dog.session import Quit, Session
 from sheepdog_cli.sheep.setup import driver, voters
 
+from .absences import slow_logs
 from .guests import Guest, Image, inherited, read_image
 from .hosts import PORT, RAFT_PORT, SECRET, Machine
-from .plan import COMMANDS, DATA_DISK, PLAIN, REDUNDANCIES, TWO_NODES, WITNESS
+from .plan import (
+    COMMANDS,
+    DATA_DISK,
+    ENCRYPTED,
+    ORDINARY,
+    PLAIN,
+    PREALLOCATED,
+    REDUNDANCIES,
+    TWO_NODES,
+    VOLUMES,
+    WITNESS,
+    WRITE_BACK,
+)
 from .system.kernel import kernel, sleep
 
-OBJECTS = 3  # of a new volume
+OBJECTS = 4  # of a new volume
 VOLUMES_MAX, SNAPSHOTS_MAX, HOSTS_MAX = 3, 4, 8
 PATIENCE_S = 20.0
 
@@ -100,26 +114,46 @@ class Operator:
 
     def _add_volume(self, image):
         self.world.volumes.append(image)
-        for _ in range(self.random.choice((1, 2)) if len(self.world.volumes) == 1 else 1):
+        for _ in range(self.random.choice((1, 2)) if len(self.world.volumes) == 1 and image.kind != WRITE_BACK else 1):
             Guest(self.world, image).burst(6)
 
     def create(self):
         plan = self.world.plan
         if len(self.world.volumes) >= VOLUMES_MAX:
             return
-        image = Image(f"v{next(self.world.numbers)}", OBJECTS * plan.object_bytes)
-        options = {"redundancy": self.random.choice(plan.redundancies), "object_bytes": plan.object_bytes}
-        self.insist(
-            f"create {image.volume} {options['redundancy']}",
+        kind = self.random.choice(VOLUMES) if self.world.volumes else plan.volume
+        redundancy = self.random.choice(plan.redundancies)
+        if kind == WRITE_BACK and ":" in redundancy:
+            kind = ORDINARY
+        image = Image(f"v{next(self.world.numbers)}", OBJECTS * plan.object_bytes, kind=kind)
+        options = {
+            "redundancy": redundancy, "object_bytes": plan.object_bytes, "write_back": kind == WRITE_BACK,
+            "passphrase": "secret" if kind == ENCRYPTED else None,
+        }  # fmt: skip
+        made = self.insist(
+            f"create {image.volume} {redundancy} {kind}",
             lambda: self.call("create_volume", image.volume, image.size_bytes, **options),
         )
+        if kind == PREALLOCATED:
+            self.insist(f"preallocate {image.volume}", lambda: self._preallocate(made.vid))
+        self.world.count("volume", kind)
         self._add_volume(image)
+
+    def _preallocate(self, vid):
+        """As ``dog vdi create -P``."""
+        with self._session(self._routes.choice(self.world.members())) as session:
+            disk = Volume(Inode.read(session.call, vid))
+            for index in range(OBJECTS):
+                disk.write_piece(Piece(index, 0, 0), b"")
 
     def snapshot(self):
         if len(self.world.snapshots) < SNAPSHOTS_MAX and (volume := self._pick(self.world.volumes)):
             image = Image(volume.volume, volume.size_bytes, f"s{next(self.world.numbers)}", volume.history)
             began = volume.history.now()
-            self.insist(f"snapshot {image.export}", lambda: self.call("take_snapshot", image.volume, image.tag))
+            with slow_logs(self._pick(self._storing()), 0.1) if self.random.random() < 0.5 else nullcontext():
+                self.world.burst(8)
+                sleep(self.random.uniform(0, 0.01))
+                self.insist(f"snapshot {image.export}", lambda: self.call("take_snapshot", image.volume, image.tag))
             image.taken = began, volume.history.now()
             self.world.snapshots.append(image)
             self.world.burst(4)
@@ -154,7 +188,7 @@ class Operator:
         size_bytes = volume.size_bytes + self.world.plan.object_bytes
         self.insist(f"resize {volume.volume}", lambda: self.call("resize_volume", volume.volume, size_bytes))
         volume.size_bytes = size_bytes
-        if len(volume.guests) < 2:
+        if len(volume.guests) < 2 and volume.kind != WRITE_BACK:
             Guest(self.world, volume).burst(6)  # only a new connection sees the size
 
     def roll_back(self):
@@ -170,7 +204,8 @@ class Operator:
 
             self.insist(f"roll back to {source.export}", attempt)
             read_image(self.world, source)
-            self._add_volume(Image(source.volume, source.size_bytes, history=inherited(self.world, source)))
+            kind, history = volumes[source.volume].kind, inherited(self.world, source)
+            self._add_volume(Image(source.volume, source.size_bytes, history=history, kind=kind))
 
     def move(self):
         """A move between two codes leads through two replicas, so there is none."""

@@ -1,10 +1,9 @@
 """Verifying guests on NBD. Each runs on some host, and moves to another one when it loses its connection.
 
-Requests cost CPU time, so the guests send them in bursts around the faults and commands, and few in between. They use
-only the blocks on both sides of each object boundary.
+Requests cost CPU time, so the guests send them in bursts around the faults and commands, and few in between. On a
+write-back volume, a write counts as acknowledged when a flush on the same connection has succeeded.
 """
 
-import itertools
 from dataclasses import dataclass, field
 
 from sheepdog.testing.verifying import guest as verifying
@@ -12,12 +11,11 @@ from sheepdog.testing.verifying.history import NEVER, History
 
 from . import limits, nbd
 from .hosts import NBD_PORT
+from .plan import ORDINARY, WRITE_BACK
+from .requests import Request, draw, regions
 from .system.kernel import Process, Waiters, kernel, sleep
 
-REACH = 12  # blocks on each side of a boundary
-LENGTHS = (1, 1, 1, 1, 2, 3, 4, 8, 20)  # in blocks; the largest bypass the write log
 STALL_S = 300.0  # longer than all faults of a round and the healing after them
-KINDS = {nbd.WRITE: 12, nbd.READ: 7, nbd.FLUSH: 1, nbd.TRIM: 1, nbd.WRITE_ZEROES: 1}
 
 
 @dataclass(eq=False)
@@ -29,8 +27,13 @@ class Image:
     tag: str = ""
     history: History = field(default_factory=History)
     taken: tuple[int, int] | None = None
-    content: dict[int, bytes] | None = None  # of a snapshot once it has been read, by the first block of each region
+    content: dict[int, bytes] | None = None  # of a snapshot once it has been read, by the offset of each region
     guests: list = field(default_factory=list)
+    kind: str = ORDINARY
+    idle: set = field(default_factory=set)  # the indexes of the objects that the guests do not change now
+
+    def choose_idle(self, chance, plan):
+        self.idle = set(chance.sample(range(self.size_bytes // plan.object_bytes), chance.choice((0, 1, 1, 2))))
 
     @property
     def export(self):
@@ -48,11 +51,10 @@ class Client:
         self.process = Process(self.random.choice(world.members()), name)
         self.patience_s = STALL_S
         self.connection = None
+        self._cached = []  # the changes that wait for a flush
 
     def regions(self, size_bytes):
-        """The first block and the end of each range that guests use."""
-        blocks, step = size_bytes // self.block_bytes, self.world.plan.object_bytes // self.block_bytes
-        return [(max(at - REACH, 0), min(at + REACH, blocks)) for at in range(0, blocks + 1, step)]
+        return regions(self.world.plan, size_bytes)
 
     def connect(self):
         began_s = kernel.now
@@ -74,60 +76,91 @@ class Client:
         if self.connection is not None:
             self.connection.close()
             self.connection = None
+            self._end(list(self._cached), acknowledged=False)
 
     def exchange(self, requests):
-        """Sends the requests (kind, first block, count) together. Returns the data of the reads that succeeded."""
-        history, began_s, size = self.image.history, kernel.now, self.block_bytes
+        """Sends the requests together. Returns the data of the reads that succeeded, by their offsets."""
+        history, began_s, flushable = self.image.history, kernel.now, list(self._cached)
         pending, found, where = {}, {}, f"{self.name} on {self.process.host.name}"
+        codes = {}  # on a write-back volume
         try:
-            for cookie, (kind, first, count) in enumerate(requests):
-                changes = self._changes(kind, first, count)
+            for cookie, request in enumerate(requests):
+                changes, data = self._changes(request)
                 pending[cookie] = history.now(), changes
-                self.world.log(f"{where} sends {kind} for {first}+{count} {[one.number for one in changes]}")
-                data = changes[0].data if kind == nbd.WRITE else b""
-                self.connection.send(cookie, kind, first * size, count * size, data)
+                self.world.log(f"{where} sends {request} {[one.number for one in changes]}")
+                self.connection.send(cookie, *request[:4], data)
             while pending:
                 cookie, code, data = self.connection.receive()
                 if code == nbd.SHUTDOWN:
                     raise ConnectionAbortedError("the node stops")
-                (kind, first, count), (began, changes) = requests[cookie], pending.pop(cookie)
-                self.world.log(f"{where} gets {code} to {kind} for {first}+{count}")
-                for change in changes:
-                    change.end(acknowledged=not code)
+                request, (began, changes) = requests[cookie], pending.pop(cookie)
+                self.world.log(f"{where} gets {code} to {request}")
+                if self.image.kind == WRITE_BACK:
+                    self._cached += changes
+                    flushable += changes if request.flags & nbd.FUA else ()
+                    codes[cookie] = code
+                else:
+                    self._end(changes, acknowledged=not code)
                 if code:
-                    self._judge(f"{where} gets error {code} to request {kind} for {first}+{count}", kind, code, began_s)
-                elif kind == nbd.READ:
-                    self._check(where, first, data, began)
-                    found[first] = data
+                    self._judge(f"{where} gets error {code} to {request}", request, code, began_s)
+                elif request.kind == nbd.READ:
+                    self._check(where, request, data, began)
+                    found[request.offset] = data
         except OSError as error:
             assert kernel.now < began_s + STALL_S, f"{where} gets no reply to {requests} for {self.image.export}"
             self.world.log(f"{where} gives up its connection: {error}")
-            for change in itertools.chain.from_iterable(changes for _, changes in pending.values()):
-                change.end(acknowledged=False)
-                kernel.marks["a guest gives up a write"] += 1
+            for _, changes in pending.values():
+                self._end(changes, acknowledged=False)
+                kernel.marks["a guest gives up a write"] += bool(changes)
             self.disconnect()
             self.process.host = self.random.choice(self.world.members())
+        if any(codes.values()):
+            self._end(list(self._cached), acknowledged=False)
+        elif self.connection is not None and any(_flushes(requests[cookie]) for cookie in codes):
+            self._end(flushable, acknowledged=True)
         return found
 
-    def _changes(self, kind, first, count):
-        if kind in (nbd.READ, nbd.FLUSH):
-            return []
-        parts = [
-            (max(begin, first), min(end, first + count)) for begin, end in self.regions(self.connection.size_bytes)
-        ]
-        options = {"zeros": kind != nbd.WRITE, "advisory": kind == nbd.TRIM}
-        return [self.verifier.write(at, (end - at) * self.block_bytes, **options) for at, end in parts if at < end]
+    def _end(self, changes, *, acknowledged):
+        for change in changes:
+            change.end(acknowledged=acknowledged)
+        self._cached = [one for one in self._cached if not any(one is change for change in changes)]
 
-    def _judge(self, what, kind, code, began_s):
-        if code == nbd.NO_SPACE and kind != nbd.READ and limits.excuses_no_space(self.world, began_s):
+    def _parts(self, request):
+        """The beginning and the end of the request in each region."""
+        last = request.offset + request.length
+        parts = (
+            (max(begin, request.offset), min(end, last)) for begin, end in self.regions(self.connection.size_bytes)
+        )
+        return [(begin, end) for begin, end in parts if begin < end]
+
+    def _changes(self, request):
+        """The request's changes of the regions, and its data."""
+        kind, offset, length, _, zeros = request
+        if kind in (nbd.READ, nbd.FLUSH):
+            return [], b""
+        parts, options = self._parts(request), {"zeros": zeros or kind != nbd.WRITE, "advisory": kind == nbd.TRIM}
+        changes = [self.verifier.write(at // self.block_bytes, end - at, **options) for at, end in parts]
+        if kind != nbd.WRITE:
+            return changes, b""
+        data = bytearray(length) if zeros else bytearray(self.random.randbytes(251) * (length // 251 + 1))[:length]
+        for (at, end), change in zip(parts, changes, strict=True):
+            data[at - offset : end - offset] = change.data
+        return changes, data
+
+    def _judge(self, what, request, code, began_s):
+        if code == nbd.NO_SPACE and request.kind != nbd.READ and limits.excuses_no_space(self.world, began_s):
             kernel.marks["a guest finds the cluster full"] += 1
+        elif code == nbd.IO_ERROR and _flushes(request) and limits.excuses_lost_writes(self.world, self.image):
+            kernel.marks["a flush reports lost writes"] += 1
         else:
             assert limits.excuses_errors(self.world), f"{what} of {self.image.export}"
             kernel.marks["a guest gets an excused error"] += 1
 
-    def _check(self, where, first, data, began):
+    def _check(self, where, request, data, began):
         try:
-            self.verifier.check(first, data, *(self.image.taken or (began, NEVER)))
+            for at, end in self._parts(request):
+                part = data[at - request.offset : end - request.offset]
+                self.verifier.check(at // self.block_bytes, part, *(self.image.taken or (began, NEVER)))
         except AssertionError as error:
             raise AssertionError(f"{error}; {where} reads {self.image.export}") from None
 
@@ -138,12 +171,16 @@ class Client:
             self.connect()
             assert self.connection.size_bytes >= self.image.size_bytes, f"{self.image.export} has shrunk"
             missing = [(first, end) for first, end in self.regions(self.image.size_bytes) if first not in content]
-            content |= self.exchange([(nbd.READ, first, end - first) for first, end in missing])
+            content |= self.exchange([Request(nbd.READ, first, end - first) for first, end in missing])
             if all(first in content for first, _ in missing):
                 self.disconnect()
                 return content
             assert kernel.now < began_s + STALL_S, f"{self.image.export} stays unreadable"
             sleep(1)
+
+
+def _flushes(request):
+    return request.kind == nbd.FLUSH or request.flags & nbd.FUA
 
 
 def read_image(world, image, host=None):
@@ -159,8 +196,8 @@ def read_image(world, image, host=None):
 def inherited(world, snapshot):
     """The history of a volume that begins with the content of a snapshot, which has been read."""
     history, size = History(), world.plan.block_bytes
-    for first, data in snapshot.content.items():
-        verifying.Guest(history, block_bytes=size).inherit(data, first)
+    for offset, data in snapshot.content.items():
+        verifying.Guest(history, block_bytes=size).inherit(data, offset // size)
     return history
 
 
@@ -176,6 +213,10 @@ class Guest(Client):
         self._due = max(self._due, batches)
         self._woken.wake_all()
 
+    @property
+    def is_busy(self):
+        return bool(self._due)
+
     def wait_until_idle(self):
         while self._due:
             sleep(0.02)
@@ -190,22 +231,7 @@ class Guest(Client):
         while not self._stopping:
             if self._due or not self._woken.wait_for(lambda: self._due or self._stopping, self.random.uniform(0.5, 4)):
                 self.connect()
-                self.exchange([self._request() for _ in range(self.random.choice((1, 1, 2, 3)))])
+                what = self.random, self.world.plan, self.image, self.connection.size_bytes
+                self.exchange([draw(*what) for _ in range(self.random.choice((1, 1, 2, 3)))])
                 self._due = max(0, self._due - 1)
         self.disconnect()
-
-    def _request(self):
-        chance, size_bytes = self.random, self.connection.size_bytes
-        (kind,) = chance.choices(list(KINDS), KINDS.values())
-        if kind == nbd.FLUSH:
-            return kind, 0, 0
-        if kind in (nbd.TRIM, nbd.WRITE_ZEROES) and chance.random() < 0.4:
-            object_bytes = self.world.plan.object_bytes
-            return (
-                kind,
-                chance.randrange(0, size_bytes, object_bytes) // self.block_bytes,
-                object_bytes // self.block_bytes,
-            )
-        first, end = chance.choice(self.regions(size_bytes))
-        count = min(end - first, chance.choice(LENGTHS) * (2 if kind == nbd.READ else 1))
-        return kind, chance.randint(first, end - count), count

@@ -32,6 +32,7 @@ class Node(Supervisor):
         self.host, self.index = host, index
         self.name = host.name + "abc"[index] * (host.layout == TWO_NODES)
         self.address = f"{host.address}:{PORT + index}"
+        self.base = f"{host.data_disks[0]}/node" if index else BASE
         self.process = None
         self.status = ""
         self.failures = 0  # since it has last served
@@ -135,13 +136,20 @@ class Machine(Host):
             cluster, self.address, PORT, BASE, disks, nbd=f"127.0.0.1:{NBD_PORT}", processes=several,
             witness=self.layout == WITNESS,
         )  # fmt: skip
-        self.write(CONFIG, self.settings.text())
+        self.write(CONFIG, self.settings.text() + f'volume-keys = "{SECRET}"\n')
 
     def node_files(self):
         """The path and the inode of each file of the nodes."""
         found = [(at.rstrip("/") + path, inode) for at, disk in self.disks.items() for path, inode in disk.walk()]
         ours = (BASE, "/srv/disk")
         return [(path, inode) for path, inode in found if isinstance(inode, File) and path.startswith(ours)]
+
+    def find(self, path):
+        """The inode, or None. It makes no system call."""
+        inode = self.root
+        for name in path[1:].split("/"):
+            inode = inode and inode.entries.get(name)
+        return inode
 
     def remove(self, path):
         directory, name = files.locate(path, self)

@@ -11,6 +11,7 @@ What no release can promise:
 * If the network separates two hosts, the cluster may drop the one without the fault, and the other then has the only
   current replica. That excuses no error, but such a *bystander* counts as exposed when damage is drawn with it.
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
+* After a fault, a flush of a write-back volume may report that cached writes are lost.
 * At most one host has damaged Raft files, and never the only voter.
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
 * Damage strikes only while the exposed hosts are within the tolerance, because it could otherwise hit the only replica
@@ -18,12 +19,12 @@ What no release can promise:
   node can still write to an open file that is gone.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
-drawn without limit); io_uring and splicing; disks that return errors; write-back and encrypted volumes.
+drawn without limit); io_uring and splicing; disks that return errors.
 """
 
 from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 
-from .plan import WITNESS
+from .plan import WITNESS, WRITE_BACK
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
 
@@ -52,6 +53,10 @@ def may_expose(world, hosts, *, damage, others=frozenset()):
 
 def excuses_errors(world):
     return len(world.exposed) > world.plan.tolerance
+
+
+def excuses_lost_writes(world, image):
+    return image.kind == WRITE_BACK and world.was_disturbed
 
 
 def excuses_no_space(world, began_s):

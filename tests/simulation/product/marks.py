@@ -29,7 +29,7 @@ LOGGED = {
     "an object is repaired by block": r"was repaired by block",
     "an epoch has a layout": r"replicas stay on",
     "a layout ends": r"the vacancies of epoch",
-    "standby replicas are given up": r"the standby replicas may have missed",
+    "standby replicas are given up": r"the standby shards may have missed",
     "a node steps aside": r"steps aside:",
     "a sick node returns": r"returns to service",
     "a voter cannot write": r"this voter stops responding",

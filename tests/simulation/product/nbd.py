@@ -4,7 +4,9 @@ import socket
 import struct
 
 READ, WRITE, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 3, 4, 6
-NO_SPACE, SHUTDOWN = 28, 108
+NAMES = {READ: "read", WRITE: "write", FLUSH: "flush", TRIM: "trim", WRITE_ZEROES: "write zeroes"}
+FUA, NO_HOLE = 1, 2
+IO_ERROR, NO_SPACE, SHUTDOWN = 5, 28, 108
 _OPTION, _OPTION_REPLY = struct.Struct(">8sII"), struct.Struct(">QIII")
 _REQUEST, _REPLY = struct.Struct(">IHHQQI"), struct.Struct(">IIQ")
 _GO, _ACKNOWLEDGED, _INFORMATION = 7, 1, 3
@@ -48,9 +50,9 @@ class Connection:
             data += part
         return data
 
-    def send(self, cookie, kind, offset, length, data=b""):
+    def send(self, cookie, kind, offset, length, flags, data):
         self._lengths[cookie] = length if kind == READ else 0
-        self._socket.sendall(_REQUEST.pack(0x25609513, 0, kind, cookie, offset, length) + data)
+        self._socket.sendall(_REQUEST.pack(0x25609513, flags, kind, cookie, offset, length) + data)
 
     def receive(self):
         """The cookie, the error number and the data of the next reply."""

@@ -5,12 +5,17 @@ from dataclasses import dataclass, replace
 
 KiB, MiB = 1 << 10, 1 << 20
 PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES, WITNESS = "one disk", "data disk", "two data disks", "two nodes", "witness"
+ORDINARY, WRITE_BACK, PREALLOCATED, ENCRYPTED = "ordinary", "write-back", "preallocated", "encrypted"
+VOLUMES = (ORDINARY, WRITE_BACK, PREALLOCATED, ORDINARY, ENCRYPTED, WRITE_BACK, ORDINARY)
+"""The kind of the first volume of consecutive clusters."""
+SEQUENCES = ("", "reboot", "", "relay")
+"""For the seeds of one cluster, the method of ``absences`` that takes the place of the first round's first fault."""
 SEEDS_PER_CLUSTER = 4  # building a cluster costs half as much as the faults do, so consecutive seeds share one
 REDUNDANCIES = {"2": (2, 1), "3": (3, 2), "2:1": (3, 1), "2:2": (4, 2), "4:1": (5, 1), "4:2": (6, 2)}
 """The hosts that each needs, and how many of them may fail."""
 SHAPES = (
-    (3, "3"), (2, "2"), (3, "2:1"), (4, "2:2"), (3, "2"), (2, "2"), (6, "4:2"), (3, "3"), (3, "2:1"), (4, None),
-    (2, "2"), (3, "3"), (5, "4:1"), (3, "2:1"), (5, "2:2"), (4, "3"), (3, "2:1"), (7, None), (3, "3"), (2, "2"),
+    (3, "3"), (2, "2"), (3, "2:1"), (4, "2:2"), (4, "2"), (2, "2"), (6, "4:2"), (3, "3"), (3, "2:1"), (3, "2"),
+    (2, "2"), (3, "3"), (5, "4:1"), (3, "2:1"), (4, "2"), (4, "3"), (5, "2:2"), (7, None), (3, "3"), (2, "2"),
 )  # fmt: skip
 """The hosts and the default redundancy of consecutive clusters, so that every hunt has each. None stands for any."""
 FAULTS = {
@@ -33,8 +38,12 @@ class Plan:
     :param raft_entries: a Raft server takes a snapshot after so many.
     :param period_s: of a node's upkeep, in which objects become idle and records of writes expire.
     :param degraded_writes: the cluster has that setting.
+    :param volume: the kind of the first volume.
+    :param sequence: as in ``SEQUENCES``.
     :param survivals: for each power cut, one of these is the probability that something unflushed survives.
     :param planted: the name of a bug in ``planted``.
+    :param mutation: a change of the product (``tests.mutations``).
+    :param probed: the files in which the run records the branches that it takes.
     """
 
     seed: int
@@ -51,8 +60,12 @@ class Plan:
     cache_misses: float
     period_s: float
     degraded_writes: bool
+    volume: str
+    sequence: str
     survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
     planted: str = ""
+    mutation: tuple = ()
+    probed: tuple[str, ...] = ()
 
     @classmethod
     def draw(cls, seed, **fixed):
@@ -65,7 +78,7 @@ class Plan:
         hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1.5), k=count)
         fitting = [name for name, (needed, _) in REDUNDANCIES.items() if needed <= count]
         redundancies = [default or chance.choice(fitting), *chance.choices(fitting, k=chance.choice((0, 0, 1)))]
-        if count < 7 and chance.random() < (0.8 if count == 2 else 0.1):
+        if count < 7 and chance.random() < (0.9 if count == 2 else 0.1):
             hosts.append(WITNESS)
         plan = cls(
             seed,
@@ -80,15 +93,18 @@ class Plan:
             log_bytes=chance.choice((512 * KiB, 512 * KiB, 4 * MiB)),
             raft_entries=chance.choice((40, 200, 5000)),
             cache_misses=chance.choice((0.0, 0.1, 0.9)),
-            period_s=chance.choice((2.0, 2.0, 30.0)),
-            degraded_writes=chance.random() < 0.7,
+            period_s=chance.choice((2.0, 2.0, 2.0, 30.0)),
+            degraded_writes=chance.random() < 0.7 or (count, default) == (4, "2"),
+            volume=VOLUMES[seed // SEEDS_PER_CLUSTER % len(VOLUMES)],
+            sequence=SEQUENCES[seed % SEEDS_PER_CLUSTER],
         )
         return replace(plan, **fixed)
 
     @property
     def cluster(self):
         """The part of the plan that counts before the first fault."""
-        return replace(self, seed=self.seed // SEEDS_PER_CLUSTER, faults=(), commands=(), rounds=0, survivals=())
+        seed = self.seed // SEEDS_PER_CLUSTER
+        return replace(self, seed=seed, faults=(), commands=(), rounds=0, sequence="", survivals=())
 
     @property
     def tolerance(self):

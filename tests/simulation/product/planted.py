@@ -2,8 +2,16 @@
 
 import os
 
+from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.recovery.fetch import Finder
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.model import ring
+from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.journal import DurableJournal
+from sheepdog_store_packs import log_format
+from sheepdog_store_packs.commits import LoggedDisk
 
+from ...mutations.editing import edit
 from .system import files
 
 
@@ -22,3 +30,39 @@ def vote_is_not_stored():
     """A voter stores its term, but not for whom it has voted."""
     real = DurableJournal.setCurrentTerm
     DurableJournal.setCurrentTerm = lambda journal, term, _: real(journal, term, None)
+
+
+def log_is_replayed_in_file_order():
+    edit(log_format.read_log, "key=lambda record: record.number", "key=lambda record: record.at")
+
+
+def checkpoint_frees_before_checksums_are_flushed():
+    real = LoggedDisk.checkpoint
+    edit(real, "self.files.side.flush()", "pass")
+    LoggedDisk.checkpoint = lambda disk, **options: (real(disk, **options), disk.files.side.flush())[0]
+
+
+def large_overwrites_are_not_flushed():
+    edit(LoggedDisk._flush_intents, "if self.durable:", "if False:")
+
+
+def snapshot_does_not_drain_writes():
+    edit(Gateway.drain, "await self.await_changes(vid)", "pass")
+
+
+def entries_are_acknowledged_before_their_flush():
+    transport.NO_PROMISES += ("next_node_idx",)
+
+
+def discards_are_not_recorded():
+    """An absent host does not learn of their blocks."""
+    edit(Shards.discard, "(offset, length))", "(0, 0))")
+
+
+def degraded_writes_reach_one_replica():
+    ring.REPLICAS_MIN = 1
+
+
+def old_replica_is_taken():
+    """The search continues in older epochs while all nodes of a newer one are absent."""
+    edit(Finder._walk, "if replica_nodes and not proved:", "if False:")

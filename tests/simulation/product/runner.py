@@ -23,6 +23,7 @@ class Outcome:
     """
     :param failure: the first line says what went wrong. Empty if the run has passed.
     :param digest: of everything that was logged, with its time.
+    :param reached: as ``Probes.reached``, for the plan's ``probed`` files.
     """
 
     plan: Plan
@@ -33,11 +34,12 @@ class Outcome:
     digest: str = ""
     virtual_s: float = 0.0
     cpu_s: float = 0.0
+    reached: bytes = b""
 
     def report(self):
         """What a developer needs to look into a failure."""
         seed, drawn = self.plan.seed, vars(Plan.draw(self.plan.seed))
-        fixed = {name: value for name, value in vars(self.plan).items() if value != drawn[name]}
+        fixed = {name: value for name, value in vars(self.plan).items() if value != drawn[name] and name != "probed"}
         command = f"python -m tests.simulation.hunt --seeds {seed} --log" + (f' --plan "{fixed}"' if fixed else "")
         return "\n".join([self.failure, str(self.plan), *self.history, f"Repeat it, with all logs: {command}"])
 

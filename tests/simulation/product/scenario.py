@@ -6,12 +6,14 @@ After each round the cluster must become healthy, and serve all data. At the end
 import re
 
 from sheepdog.daemon.identity import ACCEPT_FILE
+from sheepdog.daemon.storage.write_cache import DIRTY_S
 from sheepdog.errors import SheepdogError
 
+from .absences import Absences
 from .commands import Operator
 from .faults import Faults
 from .guests import read_image
-from .plan import WITNESS
+from .plan import PREALLOCATED, WITNESS, WRITE_BACK
 from .system.kernel import kernel, sleep
 
 WINDOW_S = (0.05, 1.0, 6.0)  # the faults and commands of a round begin within one of these times
@@ -29,7 +31,7 @@ class Scenario:
         operator.add_hosts(world.plan.hosts[1:])
         operator.create()
         self._wait_for_guests()
-        if self.random.random() < 0.5:
+        if self.random.random() < 0.5 and world.plan.volume != PREALLOCATED:
             operator.snapshot()
         self._heal()
 
@@ -41,8 +43,8 @@ class Scenario:
         if self.random.random() < 0.7:  # the cluster is not new, so the kernels have written everything back
             for disk in [disk for host in world.hosts for disk in host.disks.values()]:
                 disk.sync()
-        for _ in range(world.plan.rounds):
-            self._round()
+        for number in range(world.plan.rounds):
+            self._round("" if number else plan.sequence)
             self._heal()
             self._read_everything([self.random.choice(world.members())])
         self._finish()
@@ -52,7 +54,7 @@ class Scenario:
             for guest in volume.guests:
                 guest.wait_until_idle()
 
-    def _round(self):
+    def _round(self, sequence):
         world, chance = self.world, self.random
         world.reckless, window_s = chance.random() < 0.3, chance.choice(WINDOW_S)
 
@@ -67,8 +69,17 @@ class Scenario:
                     world.status_changed.wait(1.5)
                 Faults(world, own).inject()
 
-        count = chance.choice((1, 1, 2, 2, 3))
-        threads = [world.operator.spawn(fault, world.random(chance.random())) for _ in range(count)]
+        def follow(own):
+            world.count("sequence", sequence)
+            getattr(Absences(world, own), sequence)()
+            if own.random() < FOLLOW_UP:
+                Faults(world, own).inject()
+
+        for volume in world.volumes:
+            volume.choose_idle(chance, world.plan)
+        actors = [follow] if sequence else [fault] * chance.choice((1, 1, 2, 2, 3))
+        window_s = 12.0 if sequence else window_s
+        threads = [world.operator.spawn(actor, world.random(chance.random())) for actor in actors]
         threads.append(world.operator.spawn(self._give_commands, window_s))
         while not all(thread.ended for thread in threads):
             self._help_nodes()
@@ -109,6 +120,7 @@ class Scenario:
         world, problems = self.world, []
         moments = [(volume.history, volume.history.now()) for volume in world.volumes]
 
+        healed, began = world.rules.healed, world.rules.healed.now()
         expected = ["clock"] * any(host.clock_error_s for host in world.hosts)
 
         def is_healthy():
@@ -129,10 +141,20 @@ class Scenario:
             return not problems and self._is_whole()
 
         world.until(is_healthy, lambda: f"a healthy cluster: {problems}", pause_s=0.2)
+        if any(volume.kind == WRITE_BACK for volume in world.volumes):
+            sleep(2 * DIRTY_S)  # a cached write that has failed can be lost until the nodes flush it
         world.note("healthy")
         world.exposed, world.bystanders = set(world.damaged), set()
         for history, moment in moments:
             history.settle(moment)
+        world.is_disturbed = False
+        healed.settle(began)
+        self._compare_replicas()
+
+    def _compare_replicas(self):
+        healed = self.world.rules.healed
+        self.world.until(lambda: healed.is_quiet, "the end of all resyncs", pause_s=0.02)
+        healed.check()
 
     def _read_everything(self, hosts):
         images = [*self.world.volumes, *self.world.snapshots]
@@ -152,3 +174,5 @@ class Scenario:
             kernel.marks["the scrub repairs a shard"] += result["repaired"]
         if world.damaged:
             self._heal()
+        else:
+            self._compare_replicas()

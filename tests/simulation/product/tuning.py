@@ -12,10 +12,13 @@ from sheepdog.daemon import process
 from sheepdog.daemon.objects import resync_scheduler
 from sheepdog.daemon.scrub import scrub
 from sheepdog.daemon.storage import opening, upkeep
+from sheepdog.encryption import keyslots
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
 from sheepdog_cluster_raft import driver, keyring, library, voting
 from sheepdog_store_packs import databases, log
+
+UNDO_BYTES_MIN = 2 << 20  # as in a real node, the largest batch of writes fits
 
 
 class NoCipher:
@@ -69,7 +72,7 @@ def prepare():
 
 
 def tune(plan):
-    _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=plan.log_bytes))
+    _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=max(plan.log_bytes, UNDO_BYTES_MIN)))
     _replace(log, "LOG_BYTES", plan.log_bytes)
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
@@ -80,6 +83,8 @@ def tune(plan):
     _replace(voting, "HEARTBEATS", 3)
     _replace(keyring, "_fernet", lambda _, cipher=NoCipher(): cipher)  # noqa: B008  one is enough
     _replace(pysyncobj.tcp_connection, "zlib", types.SimpleNamespace(compress=lambda data, _: data, decompress=bytes))
+    for name, value in {"ARGON2_PASSES": 1, "ARGON2_KIB": 8, "ARGON2_LANES": 1, "STRIPES": 8}.items():
+        _replace(keyslots, name, value)
     _replace(hashlib, "sha1", QuickDigest)
     _replace(plugins, "list_plugins", lambda kinds: _plugins(*kinds))
     # These act on the real process and its memory.

@@ -13,15 +13,16 @@ import sys
 import time
 import traceback
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 
 from sheepdog import plugins
 
+from ...mutations.probes import Probes
 from . import planted, tuning
 from .children import Child, ChildError, end_with_parent
 from .marks import LogReader
 from .plan import SEEDS_PER_CLUSTER
-from .raft_watch import RaftWatch
+from .rules import Rules
 from .runner import Outcome
 from .scenario import Scenario
 from .system import files
@@ -31,8 +32,8 @@ from .world import World
 
 CPU_S_MAX = 200  # catches a loop without end
 PRELOADED = (
-    "sheepdog.daemon", "sheepdog.toolkit.filestore", "sheepdog_cluster_raft", "sheepdog_frontend_nbd",
-    "sheepdog_redundancy_ec", "sheepdog_store_packs",
+    "sheepdog.daemon", "sheepdog.encryption", "sheepdog.toolkit.filestore", "sheepdog_cluster_raft",
+    "sheepdog_frontend_nbd", "sheepdog_redundancy_ec", "sheepdog_store_packs",
 )  # fmt: skip
 
 
@@ -47,13 +48,26 @@ def preload():
     plugins.make_transport("tcp")
     plugins.installed_redundancies()
     plugins.installed_modules()
+    for name in ("sheepdog.management.encryption", "cryptography.hazmat.primitives.kdf.argon2"):
+        importlib.import_module(name)
     tuning.prepare()
+
+
+@cache
+def _probes(paths):
+    """They stay for the rest of this process, which does no harm to a run that does not ask for them."""
+    probes = Probes(paths)
+    if paths:
+        probes.install()
+    return probes
 
 
 def build(cluster):
     """Takes this process over, and runs until the cluster is ready for the faults."""
     signal.signal(signal.SIGXCPU, _out_of_time)
     resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, 2 * CPU_S_MAX))
+    if cluster.mutation:
+        cluster.mutation.apply()
     gc.freeze()
     gc.disable()  # a run is short, and finalizers would run in arbitrary threads
     install(cluster.seed)
@@ -64,9 +78,9 @@ def build(cluster):
     sys.unraisablehook = lambda report: kernel.fail(report.exc_value)
     logging.root.handlers[:] = [reader]
     logging.root.setLevel(os.environ.get("SHEEPDOG_SIMULATION_LOG", "INFO"))
-    RaftWatch(world)
     if cluster.planted:
         getattr(planted, cluster.planted)()
+    world.rules = Rules(world)
     kernel.run(world.operator.spawn(scenario.build))
     return scenario
 
@@ -77,7 +91,8 @@ def finish(scenario, plan):
     kernel.run(world.operator.spawn(scenario.run, plan))
     failure = "" if kernel.failure is None else _describe(kernel.failure)
     digest = hashlib.sha256(repr((world.lines, kernel.events)).encode()).hexdigest()[:12]
-    return Outcome(plan, failure, world.history, world.lines, +kernel.marks, digest, kernel.now, time.process_time())
+    costs, reached = (kernel.now, time.process_time()), bytes(_probes(plan.probed).reached)
+    return Outcome(plan, failure, world.history, world.lines, +kernel.marks, digest, *costs, reached)
 
 
 def _describe(error):
@@ -116,6 +131,7 @@ def main():
     cluster = builder = None
     while sys.stdin.buffer.peek():
         plan = pickle.load(sys.stdin.buffer)
+        _probes(plan.probed)
         if plan.cluster != cluster:
             if builder is not None:
                 builder.close()

@@ -23,6 +23,8 @@ class World:
         self.choices = {}  # of ``limits``, between faults that are not combined
         self.reckless = False  # this round may expose more hosts than the redundancy tolerates
         self.struck_s = 0.0  # when the last fault began
+        self.was_disturbed = self.is_disturbed = False  # by any fault: ever, and since the cluster was healthy
+        self.rules = None
         self.full_until_s = float("-inf")
         self.history, self.lines = [], []
         """What the operator and the faults did; and that together with the requests and the logs of all nodes."""
@@ -42,6 +44,8 @@ class World:
 
     def count(self, kind, name):
         kernel.marks[f"{kind} {name}"] += 1
+        if kind == "fault":
+            self.was_disturbed = self.is_disturbed = True
 
     def members(self):
         return [host for host in self.hosts if host.joined and not host.removed]

@@ -132,6 +132,7 @@ class Inode:
         self.journalled = 0  # a flush commits the journal up to here
         self.attributes = {}
         self.locked_by = None
+        self.flushes = 0
         self._undo = []  # (number, size, attributes) before each unflushed change of these
         self.touch()
 
@@ -160,6 +161,7 @@ class Inode:
         self.flushed(number)
 
     def flushed(self, number):
+        self.flushes += 1
         self._undo = [one for one in self._undo if one[0] > number]
 
     def lose_power(self, survival):
@@ -207,11 +209,14 @@ class File(Inode):
             at : at + length
         ]
 
+    @property
+    def durable_size(self):
+        return self._undo[0][1] if self._undo else self.size
+
     def read_durable(self):
         """The content that is left if a power cut loses all unflushed writes."""
         pages = self.pages | {page: changes[0][2] for page, changes in self.history.items()}
-        size = self._undo[0][1] if self._undo else self.size
-        return b"".join(pages.get(page) or ZEROS for page in range(max(pages, default=-1) + 1))[:size]
+        return b"".join(pages.get(page) or ZEROS for page in range(max(pages, default=-1) + 1))[: self.durable_size]
 
     def allocate(self, begin, end):
         if new := _pages(begin, end) & ~self.allocated:

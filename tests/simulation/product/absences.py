@@ -1,0 +1,96 @@
+"""Sequences of faults that chance would rarely put together, and that lead through the hard parts of recovery."""
+
+from contextlib import contextmanager
+
+from . import limits
+from .faults import Faults
+from .plan import WITNESS
+from .system.kernel import sleep
+
+DROPPED_S = 8.0  # the cluster has dropped a silent host after this time
+
+
+class Absences(Faults):
+    def _storing(self):
+        """In a random order, but the only voter last: nothing happens without it."""
+        hosts = [host for host in self.world.members() if host.layout != WITNESS]
+        self.random.shuffle(hosts)
+        return sorted(hosts, key=lambda host: self.world.voters == 1 and host is self.world.hosts[0])
+
+    def _leave(self, host):
+        """Returns the function that brings the host back."""
+        world, how = self.world, self.random.choice(("kill", "kill", "terminate", "power_cut"))
+        world.exposed.add(host.name)
+        world.count("fault", how)
+        for node in host.nodes:
+            node.held += 1
+        if how == "power_cut":
+            self._strike(host, f"power cut on {host.name}", lambda: self._cut(host))
+        else:
+            self._strike(host, f"{how} {host.name}", lambda: [getattr(node, how)() for node in host.nodes])
+
+        def come_back():
+            world.until(lambda: all(node.process is None for node in host.nodes), f"{host.name} to stop")
+            world.note(f"{host.name} returns")
+            for node in host.nodes:
+                node.held -= 1
+            host.restore_power() if how == "power_cut" else host.start()
+
+        sleep(DROPPED_S if how == "power_cut" else 1.5)
+        return come_back
+
+    def _work(self, batches):
+        """Guests that have to wait for a host do not hold the sequence up."""
+        self.world.burst(batches)
+        for _ in range(40):
+            sleep(0.05)
+            if not any(guest.is_busy for volume in self.world.volumes for guest in volume.guests):
+                return
+
+    def _keep_busy(self, seconds):
+        """A few requests at a time, so that some meet each step of a recovery."""
+        for _ in range(8):
+            self.world.burst(1)
+            self.world.status_changed.wait(seconds / 8)
+
+    def reboot(self):
+        """A host is away while the guests change objects that were idle, which only the records of changes name."""
+        world = self.world
+        self._work(6)
+        for volume in world.volumes:
+            volume.idle = set(range(volume.size_bytes // world.plan.object_bytes))
+        sleep(min(2 * world.plan.period_s + 1, 5))
+        come_back = self._leave(self._storing()[0])
+        for volume in world.volumes:
+            volume.choose_idle(self.random, world.plan)
+        self._work(self.random.choice((4, 14)))
+        come_back()
+        self._keep_busy(2)
+
+    def relay(self):
+        """A host misses writes, and returns when another one that has them has left."""
+        world, (first, second, *_) = self.world, self._storing()
+        world.reckless = True
+        if not limits.may_expose(world, {first.name, second.name}, damage=False):
+            return
+        first_comes_back = self._leave(first)
+        self._work(6)
+        second_comes_back = self._leave(second)
+        first_comes_back()
+        sleep(3)
+        self._keep_busy(6)
+        second_comes_back()
+        self._keep_busy(1)
+
+
+@contextmanager
+def slow_logs(host, seconds):
+    """Each append to a write log of the host takes longer, so that writes stay in flight during a command."""
+    logs = [file for path, file in host.node_files() if path.endswith(("/log", "/strip_log0", "/strip_log1"))]
+    for file in logs:
+        file.write = lambda *what, write=file.write, **how: (sleep(seconds), write(*what, **how))[1]
+    try:
+        yield
+    finally:
+        for file in logs:
+            del file.write

@@ -1,0 +1,25 @@
+"""The safety rules, each checked at the moment when it could break (docs/testing.md, "The simulation").
+
+A broken rule would only rarely reach a guest, because that takes a second fault at the right moment. So the rules
+compare what the cluster has promised (``ledger``) with what a power cut would leave of its disks (``stored``). They
+only look: they change nothing, take no time and draw no random number. A damaged host is not judged.
+"""
+
+from .acknowledgements import Acknowledgements
+from .healed import Healed
+from .packs import Packs
+from .raft import Raft
+from .replicas import Replicas
+from .snapshots import Snapshots
+from .watch import Watch
+
+
+class Rules:
+    """Is made before the first node starts."""
+
+    def __init__(self, world):
+        watch = Watch(world)
+        self.healed = Healed(watch)
+        Raft(world)
+        Packs(watch)
+        Snapshots(watch, Acknowledgements(watch, Replicas(watch)))
