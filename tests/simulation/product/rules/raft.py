@@ -8,7 +8,6 @@ from sheepdog_cluster_raft.journal import Frame, frames, unpack_snapshot
 
 from ..hosts import BASE
 from ..system.kernel import kernel
-from ..system.storage import ZEROS
 from . import hooks
 from .stored import durable_content, durable_file, edition
 
@@ -42,7 +41,7 @@ class Raft:
     def _log(self, host):
         file, log = durable_file(host, f"{BASE}/raft/journal"), self._logs.get(host) or StoredLog()
         if edition(file) != log.edition:
-            data = durable_content(file) + ZEROS  # a frame may end with zeros
+            data = durable_content(file)
             log, end = log if data.startswith(log.data) else StoredLog(), 0
             for fields, end in frames(data[len(log.data) :]):  # noqa: B007  the last end counts
                 log.add(*fields)
@@ -54,7 +53,7 @@ class Raft:
             return True
         file = durable_file(host, f"{BASE}/raft/snapshot")
         if file is not None and edition(file) not in self._snapshots:
-            (_, (_, last, _), *_), _ = unpack_snapshot(durable_content(file) + ZEROS, f"the snapshot of {host.name}")
+            (_, (_, last, _), *_), _ = unpack_snapshot(durable_content(file), f"the snapshot of {host.name}")
             self._snapshots[edition(file)] = last
         return self._snapshots.get(edition(file), 0) >= index
 

@@ -55,15 +55,12 @@ def durable_bytes(file, offset, length):
     return b"".join(pages)[offset % PAGE :][:length]
 
 
-def durable_content(file, first=0):
-    """From that page on, without the pages of zeros at the end."""
-    if file is None:
-        return b""
-    end = max(file.pages, default=0) + 1
-    pages = durable_pages(file, first, end)
-    while pages and pages[-1] == ZEROS:
-        pages.pop()
-    return b"".join(pages)
+def durable_content(file):
+    """Up to and including the first 16 KiB of zeros, of which a Raft server allocates many more."""
+    parts = []
+    while not parts or parts[-1] != 4 * ZEROS:
+        parts.append(durable_bytes(file, 4 * PAGE * len(parts), 4 * PAGE))
+    return b"".join(parts)
 
 
 def edition(file):
