@@ -98,6 +98,16 @@ def test_faults(runner, marks, fixed):
     pytest.fail(f"no seed has reached {missing}")
 
 
+@pytest.mark.slow
+def test_followers_outlast_a_leader_that_they_cannot_reach(runner):
+    """The leader hands over to a voter that they can reach, before the cluster drops them."""
+    fixed = SMALL | {"hosts": (TWO_NODES,) * 3, "redundancies": ("3",), "faults": ("wrong_clock",), "sequence": "firewall"}
+    outcome = runner.run(Plan.draw(0, **fixed))
+
+    assert not outcome.failure, outcome.report()
+    assert "a leader hands over" in outcome.marks and "a silent member is dropped" not in outcome.marks
+
+
 def bug(name, symptom, *, slow=True, **fixed):
     usual = {"hosts": TWO, "redundancies": ("2",), "faults": ("outage",), "period_s": 2.0, "degraded_writes": True}
     return pytest.param(symptom, SMALL | usual | fixed | {"planted": name}, id=name, marks=[pytest.mark.slow] * slow)

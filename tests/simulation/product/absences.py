@@ -4,8 +4,10 @@ from contextlib import contextmanager
 
 from . import limits
 from .faults import Faults
+from .hosts import RAFT_PORT
 from .plan import WITNESS
 from .system.kernel import sleep
+from .system.network import network
 
 DROPPED_S = 8.0  # the cluster has dropped a silent host after this time
 
@@ -17,9 +19,9 @@ class Absences(Faults):
         self.random.shuffle(hosts)
         return sorted(hosts, key=lambda host: self.world.voters == 1 and host is self.world.hosts[0])
 
-    def _leave(self, host):
+    def _leave(self, host, how=""):
         """Returns the function that brings the host back."""
-        world, how = self.world, self.random.choice(("kill", "kill", "terminate", "power_cut"))
+        world, how = self.world, how or self.random.choice(("kill", "kill", "terminate", "power_cut"))
         world.exposed.add(host.name)
         world.count("fault", how)
         for node in host.nodes:
@@ -81,6 +83,18 @@ class Absences(Faults):
         self._keep_busy(6)
         second_comes_back()
         self._keep_busy(1)
+
+    def firewall(self):
+        """The leader's Raft port is blocked. It is not the first voter, so it has opened some connections itself."""
+        world = self.world
+        self._leave(world.hosts[0], "kill")()
+        sleep(3)
+        leader = world.rules.raft.leader
+        world.exposed.add(leader.name)
+        network.rules.append(rule := lambda _, target, port: target is leader and port == RAFT_PORT)
+        world.note(f"block port {RAFT_PORT} into {leader.name}")
+        sleep(DROPPED_S)
+        network.rules.remove(rule)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ LOGGED = {
     "a silent member is dropped": r"is dead: no heartbeat",
     "a node joins again": r"the session with the cluster ended",
     "a follower becomes a voter": r"becomes a raft voter",
+    "a leader hands over": r"cannot reach this raft leader",
     "a voter has lost entries": r"the raft log in %s has lost entries",
     "the cluster continues without a host": r"the cluster continues without",
     "a bad block is repaired": r"was repaired on node",

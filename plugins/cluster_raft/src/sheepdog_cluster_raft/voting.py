@@ -12,24 +12,31 @@ The answers also serve as a pre-vote (section 9.6 of Ongaro's thesis on Raft): a
 majority has no leader either. So a voter that is cut off, or returns, does not depose a leader that works. That makes
 it safe to stand within a fraction of a second when the connection to the leader is closed, as by a killed process.
 
+Followers get the log only from the leader. If a firewall keeps them from it while the voters still follow it, the
+cluster would drop them all. So the leader hands over to a voter that such a follower can reach.
+
 A voter whose log has lost entries could help to elect a leader that lacks committed ones. It therefore neither votes
 nor stands until its log is as new as it was, unless it is the only voter.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
 from sheepdog_cluster_raft.library import LibraryServer, TCPNode, monotonic
-from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
+from sheepdog_cluster_raft.transport import THESE_VOTERS, UNREACHED, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
+
+logger = logging.getLogger(__name__)
 
 STAGGER_S = 0.1  # between the candidacies of voters whose leader is gone, so that they do not split the vote
 HEARTBEATS = 5  # of an idle leader within ``raftMinTimeout``
 PRE_VOTE_S = 0.05  # between rounds of questions; an answer is valid for ``raftMinTimeout``
+HANDED_OVER_S = 60.0  # a voter that has handed over does not ask for the lead again so soon
 
 
 class VotingLog(LibraryServer):
@@ -46,6 +53,8 @@ class VotingLog(LibraryServer):
     _asked_s = -math.inf  # when this server last asked the others because it had no leader
     _sent = (-math.inf, -1)  # as the leader: when we last sent entries, and with which commit index
     _leaderless: Mapping[str, float] = MappingProxyType({})  # voters without a leader -> when they said so
+    _stranded: Mapping[Any, tuple[int, float]] = MappingProxyType({})  # followers -> term and time of their question
+    _handed_over_s = -math.inf
 
     @property
     def voters(self) -> Voters:
@@ -155,6 +164,13 @@ class VotingLog(LibraryServer):
             led_in = self.raftCurrentTerm if self._is_led else -1
             answer = {"type": THESE_VOTERS, "voters": list(self.voters.addresses), "led_in": led_in}
             self.transport.send(node, answer)
+            if self.votes and node not in self.otherNodes and node.id not in self._guests:
+                self._report_stranded(node)
+        elif message["type"] == UNREACHED:
+            if self.is_leader and node in self.otherNodes:
+                logger.info("a follower cannot reach this raft leader; handing over to %s", node.id)
+                self._handed_over_s = monotonic()
+                self.transferLeadership(node)
         elif message["type"] == THESE_VOTERS:
             # We could never follow the leader of an older term. Release 1.1 does not say whether it has one.
             leaderless = message.get("led_in", -1) < self.raftCurrentTerm
@@ -165,6 +181,17 @@ class VotingLog(LibraryServer):
                 self._led_s, self._leaderless = monotonic(), {}
                 self._admit(self._guests & {node.id})
             super().receive(node, message)
+
+    def _report_stranded(self, follower: Any) -> None:  # Any: the library is not typed
+        """Tells the leader if this follower has asked for one twice in a row, while we have had the same one."""
+        now_s, leader, recent_s = monotonic(), self.leader, 3 * self.conf.raftMinTimeout
+        if self.is_leader or not self._is_led or leader is None:
+            return
+        recent = {one: asked for one, asked in self._stranded.items() if now_s - asked[1] < recent_s}
+        self._stranded = {**recent, follower: (self.raftCurrentTerm, now_s)}
+        is_again = follower in recent and recent[follower][0] == self.raftCurrentTerm
+        if is_again and now_s - self._handed_over_s > HANDED_OVER_S:
+            self.transport.send(leader, {"type": UNREACHED})
 
     def _admit(self, addresses: frozenset[str]) -> None:
         """Makes guests of the addresses that the library does not know, and drops all other guests."""

@@ -20,6 +20,6 @@ class Rules:
     def __init__(self, world):
         watch = Watch(world)
         self.healed = Healed(watch)
-        Raft(world)
+        self.raft = Raft(world)
         Packs(watch)
         Snapshots(watch, Acknowledgements(watch, Replicas(watch)))

@@ -38,6 +38,11 @@ class Raft:
         self._committed = 0, 0  # the index and the term of the last such entry
         hooks.before(TCPTransport, "send", self._sent)
 
+    @property
+    def leader(self):
+        """The host of the newest one."""
+        return self._leaders[max(self._leaders)]
+
     def _log(self, host):
         file, log = durable_file(host, f"{BASE}/raft/journal"), self._logs.get(host) or StoredLog()
         if edition(file) != log.edition:
