@@ -60,7 +60,10 @@ def _check_content(oid, promises, placement, shards):
     what, scheme = f"the cluster is healthy, but the shards of {oid:016x} differ", placement.scheme
     if placement.identical:
         contents = {name: live.read(0, promises.size) for (name, _), live in shards.items()}
-        assert len(set(contents.values())) <= 1, f"{what} on {sorted(contents)}"
+        if len(set(contents.values())) > 1:
+            at = next(at for at, some in enumerate(zip(*contents.values(), strict=True)) if len(set(some)) > 1)
+            changes = [one.change.text for _, _, candidates in promises.ranges(at, at + 1) for one in candidates]
+            raise AssertionError(f"{what} on {sorted(contents)} in byte {at}, after {' and '.join(changes)}")
     elif len(shards) > scheme.shards_to_read:
         parts = {index: live.read(0, placement.shard_bytes) for (_, index), live in sorted(shards.items())}
         sources = dict(sorted(parts.items())[: scheme.shards_to_read])
