@@ -101,7 +101,12 @@ def test_faults(runner, marks, fixed):
 @pytest.mark.slow
 def test_followers_outlast_a_leader_that_they_cannot_reach(runner):
     """The leader hands over to a voter that they can reach, before the cluster drops them."""
-    fixed = SMALL | {"hosts": (TWO_NODES,) * 3, "redundancies": ("3",), "faults": ("wrong_clock",), "sequence": "firewall"}
+    fixed = SMALL | {
+        "hosts": (TWO_NODES,) * 3,
+        "redundancies": ("3",),
+        "faults": ("wrong_clock",),
+        "sequence": "firewall",
+    }
     outcome = runner.run(Plan.draw(0, **fixed))
 
     assert not outcome.failure, outcome.report()

@@ -27,10 +27,14 @@ class Healed:
 
     @property
     def is_quiet(self):
-        """No node has a change in flight, or knows of one that was interrupted."""
-        return not any(
-            one.sheep.gateway.in_flight or len(one.sheep.divergent.oids) or one.shards.changing()
-            for one in self._watch.members()
+        """No node has a change in flight, knows of one that was interrupted, or recovers, as it does after a move."""
+        sheep = [one.sheep for one in self._watch.members()]
+        return len({one.state.epoch for one in sheep}) == 1 and not any(
+            one.gateway.in_flight
+            or len(one.divergent.oids)
+            or one.gateway.shards.changing()
+            or not one.recovery.whole()
+            for one in sheep
         )
 
     def check(self):
