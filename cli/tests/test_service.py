@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.testing.processes.server import missing_service
-from sheepdog_cli.service import unit_text
+from sheepdog_cli.service import unit_text, updated
 
 
 @pytest.mark.parametrize("user", [False, True])
@@ -67,15 +68,35 @@ def test_systemd_understands_it(tmp_path: Path) -> None:
 
 
 def test_unit_waits_for_mounts(tmp_path: Path) -> None:
-    """The unit requires the mounts of the base directory, of every disk and of the journal, and never stops trying."""
+    """The unit requires the mounts of the base directory and of the journal, of no disk, and never stops trying."""
     config = tmp_path / "sheep.toml"
     config.write_text('directory = "/srv/base"\ndisks = ["/mnt/a b", "/mnt/c"]\njournal = "size=64M,dir=/mnt/fast"\n')
 
     lines = unit_text("/bin/sheep", str(config), user=False).splitlines()
 
     mounts = [line.removeprefix("RequiresMountsFor=") for line in lines if line.startswith("RequiresMountsFor=")]
-    assert mounts == ["/srv/base", '"/mnt/a b"', "/mnt/c", "/mnt/fast"]
+    assert mounts == ["/srv/base", "/mnt/fast"]
+    assert f"ExecStartPre=-+{sys.executable} -P -m sheepdog_cli.late_disks watch /srv/base" in lines
     assert "StartLimitIntervalSec=0" in lines[: lines.index("[Service]")]
+
+
+@pytest.mark.parametrize(
+    "directories",
+    [
+        'directory = "/srv/base"\ndisks = ["/mnt/a b", "/usr/local/c"]',
+        'processes = true\ndirectory = ["/srv/base", "/mnt/a b", "/usr/local/c"]',
+    ],
+)
+def test_update_of_an_old_unit(tmp_path: Path, directories: str) -> None:
+    """The unit of release 1.4 ends up with the settings of a new one, and keeps what the operator has added."""
+    config = tmp_path / "sheep.toml"
+    config.write_text(directories)
+    new = unit_text("/bin/sheep", str(config), user=False, account="sheepdog") + "# mine\nRequiresMountsFor=/backup\n"
+    old = re.sub(r"# Root mounts.*\nExecStartPre=.*\n", "", new).replace(" -/usr/local/c", " /usr/local/c")
+    old = old.replace("=/srv/base\n", '=/srv/base\nRequiresMountsFor="/mnt/a b"\nRequiresMountsFor=/usr/local/c\n')
+
+    assert " -/usr/local/c" in new and "late_disks" not in old
+    assert updated(old, str(config), user=False) == updated(new, str(config), user=False) == new
 
 
 def test_confined_unit(tmp_path: Path) -> None:

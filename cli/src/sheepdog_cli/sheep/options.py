@@ -89,6 +89,7 @@ SETUP = {
     "init": "creates a new cluster on this host; see 'sheep init --help'",
     "join": "adds this host to an existing cluster; see 'sheep join --help'",
     "readdress": "moves this host to a new address; see 'sheep readdress --help'",
+    "update-service": "updates the systemd unit after an upgrade; see 'sheep update-service --help'",
     "leave": "undoes 'sheep join' on a host that was removed; see 'sheep leave --help'",
 }
 """Commands, where they are the first word; a directory of that name is ``./init``."""

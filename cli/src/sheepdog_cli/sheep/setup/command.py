@@ -1,4 +1,4 @@
-"""The command lines ``sheep init``, ``sheep join``, ``sheep readdress`` and ``sheep leave``."""
+"""The command lines ``sheep init``, ``join``, ``readdress``, ``update-service`` and ``leave``."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ OPTIONS = {
     "init": (*_HOST, *_CLUSTER, _HELP),
     "join": (*_HOST, _GATEWAY, _WITNESS, _NEW_KEYS, _HELP),
     "readdress": (_LEAVE[0], _HELP),
+    "update-service": (_LEAVE[0], _HELP),
     "leave": (*_LEAVE, _HELP),
 }
 
@@ -71,6 +72,11 @@ Moves this host to its new IP address: its configuration, its certificate and it
 waits until the cluster has placed the data for the new address. If the old addresses do not work any more, run the
 command on every host, with the same OLD=NEW for all hosts that have moved. The cluster starts when the last one has.
 """,
+    "update-service": """\
+Usage: sheep update-service [OPTION]...
+Changes the systemd unit that an earlier release has written, so that the service runs without its data disks and mounts
+those that come late. It keeps your own changes, and does not restart the sheep.
+""",
     "leave": """\
 Usage: sheep leave [OPTION]...
 Undoes 'sheep init' or 'sheep join' after 'dog node remove' has taken this host out of its cluster. It removes the
@@ -84,7 +90,9 @@ def help_text(verb: str) -> str:
     """What ``sheep VERB --help`` prints."""
     usage, _, what = _WHAT[verb].partition("\n")
     defaults = f"By default the configuration is in {config_path()} and the data in {store_path()}."
-    prompts = "" if verb == "readdress" else "On a terminal, the command prompts for missing values. "
+    prompts = (
+        "" if verb in ("readdress", "update-service") else "On a terminal, the command prompts for missing values. "
+    )
     return "\n".join([usage, wrapped(what), "", *map(option_line, OPTIONS[verb]), "", wrapped(prompts + defaults), ""])
 
 
@@ -147,6 +155,10 @@ def _run(verb: str) -> Callable[[Given, Sequence[str]], None]:
         from sheepdog_cli.sheep.setup.readdress import readdress
 
         return readdress
+    if verb == "update-service":
+        from sheepdog_cli.sheep.setup.update import update_service
+
+        return update_service
     if verb == "leave":
         from sheepdog_cli.sheep.setup.leave import leave
 

@@ -89,6 +89,30 @@ class Systemd:
             raise ConfigError(f"cannot remove {self.unit_path}: {error.strerror}") from None
         _run([*self.words.split(), "daemon-reload"])
 
+    def updated_unit(self, config: str) -> str | None:
+        """The unit as this release needs it; ``None`` if it is so already, or ``start`` has made none for that file.
+
+        :raises ConfigError: it cannot be read.
+        """
+        from sheepdog_cli.service import updated
+
+        if not os.path.exists(self.unit_path) or config not in (text := textfiles.read_text(self.unit_path)):
+            return None
+        wanted = updated(text, config, user=self.user)
+        return None if wanted == text else wanted
+
+    def update(self, config: str) -> bool:
+        """Writes ``updated_unit``, and returns whether there was one. The sheep keeps running.
+
+        :raises ConfigError: systemd refuses, or the unit cannot be written.
+        """
+        if (text := self.updated_unit(config)) is None:
+            return False
+        textfiles.write_text(self.unit_path, text)
+        if _run([*self.words.split(), "daemon-reload"]):
+            raise ConfigError(f"systemd did not read {self.unit_path} again; run '{self.words} daemon-reload'")
+        return True
+
     def start(self, config: str, account: str | None = None) -> None:
         """The sheep starts now, and will after each boot.
 
