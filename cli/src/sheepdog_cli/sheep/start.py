@@ -65,7 +65,8 @@ def prepare_paths(config: SheepConfig) -> SheepConfig:
     path = parse_path(",".join((config.base, *config.disks)))
     config = replace(config, base=path.base, disks=path.disks)
     try:
-        unused = {disk for disk, record in survey(config).disks.items() if record.out}
+        found = survey(config)
+        unused = found.disks.keys() - found.paths
         create_directory(path.base)
         create_directory(f"{path.base}/{OBJECTS_NAME}")
         for disk in path.disks:
@@ -283,7 +284,8 @@ def _serve(config: SheepConfig, pid_file: PidFile, starter: Starter | None) -> i
         from sheepdog.daemon.process import main
         from sheepdog_cli.sheep.supervision import Supervision
 
-        with closing(Supervision(listening, starter.ready if starter is not None else None)) as supervision:
+        ready = starter.ready if starter is not None else None
+        with closing(Supervision(listening, ready, config.file)) as supervision:
             return main(config, supervision)
     except SheepdogError as error:
         logger.error("%s", error)

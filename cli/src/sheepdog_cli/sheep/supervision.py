@@ -10,8 +10,11 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from sheepdog.daemon.sheep import Supervisor
+from sheepdog.errors import ConfigError
 from sheepdog.model.node import NodeId
 
 logger = logging.getLogger(__name__)
@@ -59,11 +62,15 @@ class ServiceManager:
 class Supervision(Supervisor):
     """Forwards the state changes of the sheep to the callbacks and to the service manager."""
 
-    def __init__(self, started: Callable[[], None], ready: Callable[[Sequence[NodeId]], None] | None) -> None:
+    def __init__(
+        self, started: Callable[[], None], ready: Callable[[Sequence[NodeId]], None] | None, config: str | None = None
+    ) -> None:
         """
         :param started: as in ``Supervisor``.
         :param ready: as in ``Supervisor``; ``None``: no process waits for it.
+        :param config: the path of the configuration file, if there is one.
         """
+        self._config = config
         self._started = started
         self._ready = ready
         self._manager = ServiceManager(os.environ.get(VARIABLE))
@@ -81,6 +88,18 @@ class Supervision(Supervisor):
 
     def report_status(self, text: str) -> None:
         self._manager.tell(STATUS=text)
+
+    def outdated_unit(self) -> tuple[str, str] | None:
+        if self._config is None or "INVOCATION_ID" not in os.environ:
+            return None
+        from sheepdog_cli.sheep.setup.service import Systemd
+
+        # The service of the system runs as a user too.
+        for systemd in (replace(Systemd.of(self._config), user=user) for user in (False, True)):
+            with suppress(ConfigError):
+                if systemd.updated_unit(self._config) is not None:
+                    return systemd.unit_path, self._config
+        return None
 
     def stopping(self) -> None:
         self._manager.tell(STOPPING="1", STATUS="stopping")

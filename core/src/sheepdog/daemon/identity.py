@@ -69,6 +69,13 @@ class Identity:
         """A disk of the previous run is gone, and its objects with it."""
         self.disk_outdated = False
         """A disk may contain old versions: the operator has accepted an old copy, or a write log was damaged."""
+        self.disk_given_up = False
+        """The node has given up waiting for a disk, and has not served since."""
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the host has to fetch objects that it once had."""
+        return self.record.incomplete or self.disk_lost or self.disk_outdated or self.disk_given_up
 
     def save(self, record: HostRecord) -> None:
         """Stores ``record`` durably. If its generation is new, every disk gets a new generation too.

@@ -269,7 +269,7 @@ class Backend(Protocol):
 
     @property
     def store(self) -> ObjectStore | None:
-        """The store in use; ``None`` on a gateway and before the first format."""
+        """The store in use; ``None`` on a gateway, without disks, and before the first format."""
 
     @property
     def failed(self) -> Mapping[str, str]:
@@ -285,7 +285,15 @@ class Backend(Protocol):
 
     @property
     def executor(self) -> Executor:
-        """For everything of the store that may block."""
+        """For the base directory, and for long computations."""
+
+    @property
+    def store_executor(self) -> Executor:
+        """For everything of the store that may block. It raises ``StoreDeviceError`` if the node loses its disks."""
+
+    @property
+    def outlives_disks(self) -> bool:
+        """Whether the sheep keeps running without its disks."""
 
     @property
     def recovery(self) -> Recovery:

@@ -13,8 +13,7 @@ import socket
 import struct
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from importlib.util import find_spec
 from random import SystemRandom
@@ -29,7 +28,8 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
-from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log, report_losses
+from sheepdog.daemon.disk_bay import DiskBay
+from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.runtime.awaiting import SharedQuery
 from sheepdog.daemon.runtime.clock import SystemClock
@@ -37,20 +37,21 @@ from sheepdog.daemon.runtime.dog import Dog
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.loop_watch import LoopWatch
 from sheepdog.daemon.runtime.memory import give_back, keep_freed, keep_started
+from sheepdog.daemon.runtime.memory_watch import MemoryWatch
 from sheepdog.daemon.runtime.shortages import shortages
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
+from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_survey import survey
+from sheepdog.daemon.storage.disk_survey import Survey, survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.drives import BlockDevices, KnownDrives
 from sheepdog.daemon.storage.identity_files import read_host_file
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.manifest import check_history
-from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.errors import PluginError, SheepdogError
+from sheepdog.errors import ConfigError, PluginError, SheepdogError, StoreError
 from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
 from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
@@ -65,6 +66,7 @@ logger = logging.getLogger(__name__)
 SWITCH_S = 0.0005
 
 WORKERS_MAX = 16
+BEFORE_REJOIN = 0.7  # of the detection time, for a disk that hangs; the node's guests then wait for its join too
 
 
 def main(config: SheepConfig, supervisor: Supervisor) -> int:
@@ -115,14 +117,14 @@ async def _run_sheep(
 ) -> int:
     watch = LoopWatch()
     storedir = StoreDirectory(config.base, config.vnode_mode)
-    found = survey(config)
+    found = survey(config, writes=True)
     for path, failure in found.failed.items():
         logger.warning("the disk %s is not used: %s. 'dog node md plug' erases it and uses it again", path, failure)
+    for path, failure in found.awaited.items():
+        logger.error("the node waits for the disk %s: %s", path, failure)
     for warning in found.warnings:
         logger.warning("%s", warning)
     directories = FileIdentity(config, storedir, found)
-    if not config.gateway:
-        config = replace(config, disks=found.paths)
     storedir.reserve.hold_inodes()
     storedir.prepare()
     identity = node_id(config, driver)
@@ -135,21 +137,20 @@ async def _run_sheep(
     store_names = sorted({row.name for row in plugins.list_plugins(["store"])}, reverse=True)
     store_name = fixed or (disk_config.default_store if disk_config is not None else "") or "plain"
 
-    stores: LocalStores | None = None
+    workers = min(WORKERS_MAX, config.threads_max or WORKERS_MAX)
+    executor = ThreadExecutor(workers)
+    # A disk that hangs must leave threads for the rest of a node that outlives it.
+    may_outlive = config.file is not None and not config.gateway
+    store_executor = ThreadExecutor(workers) if may_outlive else executor
+    bay = DiskBay(config, directories, store_executor, storedir, notes, identity, store_name, fixed)
     store: LocalStore | None = None
     space = 0
     if not config.gateway:
-        stores = LocalStores(
-            config, storedir, disk_config, store_name, identity, int(SystemClock().time() * 1e9),
-            plugins.make_object_store, notes.mark_durably,
-            partial(check_lost_writes, storedir, accepted=found.accepted), partial(note_torn_log, notes),
-        )  # fmt: skip
-        store = stores.first
+        store = _open_store(bay, found, notes)
         if not fixed and (disk_config is None or not disk_config.ctime):
             # Guests wait while a new member opens the cluster's store, which also reports a missing plugin.
             with suppress(PluginError):
                 plugins.load("store", PACKS_STORE)
-        report_losses(stores, storedir, directories)
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes
     vnodes = 0 if config.gateway else config.vnodes or 128
     zone = config.zone if config.zone is not None else default_zone(identity.address)
@@ -158,8 +159,8 @@ async def _run_sheep(
         me = with_disks(me, store.weights())
     _log_pools(config)
     _log_missing_extensions()
-    workers = min(WORKERS_MAX, config.threads_max or WORKERS_MAX)
-    async with ThreadExecutor(workers) as executor:
+    silence_s = driver.silence_s or driver.detection_s
+    async with executor, store_executor if may_outlive else nullcontext():
         services = Services(SystemClock(), SystemRandom(), executor, plugins.make_transport(config.transport))
         parts = SheepParts(
             services=services,
@@ -168,13 +169,13 @@ async def _run_sheep(
             store=store,
             store_name=store_name,
             store_names=store_names,
-            make_store=_no_store if stores is None else lambda name: stores.make(name, directories.paths()),
+            make_store=lambda name: bay.opened.make(name, directories.paths()),
             redundancies=redundancies,
             front_ends=front_ends,
             listen=_listen_addresses(config),
             fixed_store=fixed,
             modules=plugins.installed_modules(),
-            open_packs=None if stores is None else stores.open_packs,
+            open_packs=None if store is None else lambda former, in_use: bay.opened.open_packs(former, in_use),
             announcer=plugins.load_observers(),
             notes=notes,
             identity=directories,
@@ -185,21 +186,25 @@ async def _run_sheep(
             shortages=lambda: shortages(config.base, directories.paths() if store is not None else ()),
             passphrases=passphrases,
             disk_watch=DiskWatch(
-                lambda: (config.base, *directories.paths()), executor.working_s, driver.silence_s or driver.detection_s
+                lambda: (config.base, *directories.paths(), *bay.busy),
+                lambda: max(executor.working_s(), store_executor.working_s()),
+                silence_s * (BEFORE_REJOIN if may_outlive else 1),
+                lambda: max(executor.stalled_s(), store_executor.stalled_s()),
             ),
-            work_waiting=lambda: executor.outstanding,
+            disk_bay=bay if may_outlive else None,
+            work_waiting=lambda: sum(one.outstanding for one in {executor, store_executor}),
             run_dog=_dog(config, services.transport) if config.dog else None,
         )
         sheep = Sheep(me, config, parts)
-        sheep.backend.failed |= found.failed
-        sheep.backend.expect(() if config.gateway else config.disks)
+        sheep.backend.failed |= found.failed | found.awaited
+        sheep.backend.expect(directories.paths())
         _name_drives(sheep)
         keep_started()
         sys.setswitchinterval(SWITCH_S)
-        with watch, _stopping_on_signal(sheep):
+        with watch, MemoryWatch(), _stopping_on_signal(sheep):
             code = await sheep.run()
-    if stores is not None and sheep.backend.store is not None:
-        stores.finish(sheep.backend.store)
+    if bay.stores is not None and sheep.backend.store is not None:
+        bay.stores.finish(sheep.backend.store)
     notes.close()
     logger.info("shutdown")
     return code
@@ -233,8 +238,24 @@ def _dog(config: SheepConfig, transport: Transport) -> Dog:
     return Dog(config.dog, config.bind_address or "127.0.0.1", config.port, certificate)
 
 
-def _no_store(name: str) -> LocalStore:
-    raise AssertionError(f"a gateway has no store, so it cannot use {name!r}")
+def _open_store(bay: DiskBay, found: Survey, notes: FileNotes) -> LocalStore:
+    """The store, or an absent one for a node that starts without its disks.
+
+    :raises SheepdogError: the node must not start.
+    """
+    identity = bay.identity
+    try:
+        bay.stores = None if identity.away else bay.open(found, notes.mark_durably)
+    except (ConfigError, StoreError) as error:
+        if not identity.outlives_disks:
+            raise
+        logger.error("%s", error)
+        found.awaited, identity.away = dict.fromkeys(found.paths, str(error)), True
+    if bay.stores is None:
+        logger.warning("the node runs without its disks, as a gateway and voter")
+        return LocalStore(AbsentStore())
+    report_losses(bay.stores, bay.storedir, identity)
+    return bay.stores.first
 
 
 def _log_missing_extensions() -> None:

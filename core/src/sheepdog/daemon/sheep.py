@@ -43,6 +43,8 @@ from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
 from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.control import Control, ControlOptions, DataPlane
+from sheepdog.daemon.disk_bay import DiskBay
+from sheepdog.daemon.disk_manager import DiskManager
 from sheepdog.daemon.exposure import permitted, sentences
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
@@ -128,6 +130,10 @@ class Supervisor:
     def report_status(self, text: str) -> None:
         """Called with the sheep's status in a few words, whenever that changes."""
 
+    def outdated_unit(self) -> tuple[str, str] | None:
+        """The paths of the service's unit and configuration, if an earlier release has written that unit. May block."""
+        return None
+
     def stopping(self) -> None:
         """Called once, when the sheep begins to stop."""
 
@@ -159,6 +165,7 @@ class SheepParts:
     scrub_notes: ScrubNotes = field(default_factory=ScrubNotes)
     resting: Callable[[], None] = lambda: None  # called on a worker thread, when no request came for a while
     disk_watch: DiskWatch | None = None
+    disk_bay: DiskBay | None = None  # of a node that may outlive its disks
     work_waiting: Callable[[], int] = lambda: 0  # for the worker threads
     shortages: Callable[[], Sequence[Shortage]] | None = None  # called on a worker thread
     passphrases: Passphrases | None = None  # of encrypted volumes
@@ -180,7 +187,8 @@ class Sheep:
         self._shortages = SharedQuery[Shortage]()
         self.spawn = Spawner()
         services = parts.services
-        clock = services.clock
+        clock, bay = services.clock, parts.disk_bay
+        store_executor = services.executor if bay is None else bay.executor
         self.batcher = Batcher()
         self.state = SheepState(me, config.vnode_mode, self.batcher)
         self.stats = Stats()
@@ -204,15 +212,15 @@ class Sheep:
                 replaced=lambda: self.damage.wake(),
             )
             shards = Shards(
-                parts.store, services.executor, self.batcher, clock, self.spawn, parts.notes, observers,
+                parts.store, store_executor, self.batcher, clock, self.spawn, parts.notes, observers,
                 durable=not config.nosync or config.journal is not None, direct=config.directio,
             )  # fmt: skip
         self.divergent: DivergentObjects = DivergentObjects(
             parts.notes, lambda oid, done: self.data_path.resync_scheduler.spread(oid, done)
         )
-        inspector = Inspector(self.state, shards, self.peers, services.executor)
+        inspector = Inspector(self.state, shards, self.peers, store_executor)
         self.recovery: Recovery = Recovery(
-            self.state, shards, self.placer, self.peers, services.executor, clock, self.batcher, self.spawn,
+            self.state, shards, self.placer, self.peers, store_executor, clock, self.batcher, self.spawn,
             lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
@@ -227,7 +235,8 @@ class Sheep:
             make_store=parts.make_store, store_names=parts.store_names, store=parts.store,
             store_name=parts.store_name, fixed_name=parts.fixed_store, shards=shards, recovery=self.recovery,
             identity=parts.identity, disks_changed=lambda: self.control.disk_list.changed(),
-            named_classes=config.disk_classes, open_packs=parts.open_packs,
+            named_classes=config.disk_classes, open_packs=parts.open_packs, store_executor=store_executor,
+            outlives_disks=bay is not None,
         )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.divergent, self.stats, clock,
@@ -239,7 +248,7 @@ class Sheep:
         self.server: Server = Server(self.dispatcher, self.batcher, self.divergent.abandon, inodes)
         self.server.gone.append(self.fences.closed)
         repairs = Repairs(
-            self.state, self.primary, shards, self.placer, self.peers, services.executor, self.batcher, self.dispatcher,
+            self.state, self.primary, shards, self.placer, self.peers, store_executor, self.batcher, self.dispatcher,
             self.recovery, path.striped, inspector,
         )  # fmt: skip
         keys = VolumeKeys(parts.passphrases)
@@ -249,7 +258,7 @@ class Sheep:
         data = DataPlane(
             backend=self.backend, peers=self.peers, objects=self.objects, gateway=self.gateway, schemes=schemes,
             keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
-            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers, services.executor),
+            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers, store_executor),
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
         )  # fmt: skip
         options = ControlOptions(
@@ -277,13 +286,13 @@ class Sheep:
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
         self.damage: DamageWatch = DamageWatch(
-            self.state, shards, self.placer, self.recovery, self.objects, services.executor, clock
+            self.state, shards, self.placer, self.recovery, self.objects, store_executor, clock
         )
         self.scrubber: Scrubber = Scrubber(
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
-            services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
+            store_executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
         )  # fmt: skip
-        self.upkeep = None if shards is None else Upkeep(shards, services.executor)
+        self.upkeep = None if shards is None else Upkeep(shards, store_executor)
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
         ClientRequests(
             self.dispatcher, self.gateway, self.stats, self.batcher,
@@ -332,6 +341,13 @@ class Sheep:
             self.state, self.control.membership, self.backend, self.peers, self.control.censuses, clock,
             parts.identity, parts.notes, self.stats, config.resume_after_s,
         )  # fmt: skip
+        self.disk_manager: DiskManager | None = None
+        if bay is not None and shards is not None:
+            self.disk_manager = DiskManager(
+                self.state, bay, self.backend, shards, path, self.recovery, membership,
+                self.directories.generations.reports, self.control.censuses, clock, (parts.notes, parts.scrub_notes),
+                self.damage.wake,
+            )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
         self.access = Access(self.state, self.control.settings, services, parts.driver, config, self, parts.access)
         self.dispatcher.task(ACCESS, self.access.serve, force=True)
@@ -399,6 +415,7 @@ class Sheep:
             "sick": self.sick_nodes.reasons(),
             "standby": self.state.ring.vacancies.is_idle(self.state.me.id) and bool(self.state.me.space),
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
+            **(self.disk_manager.facts() if self.disk_manager is not None else {}),
             **self.damage.facts(),
             **self.standby_paths.facts(),
         }
@@ -406,6 +423,8 @@ class Sheep:
         if self.parts.shortages is not None:
             shortages = await self._shortages.run(self.parts.services.executor, self.parts.shortages)
             facts["shortages"] = [tuple(one) for one in shortages]
+        if self.config.file is not None:
+            facts["outdated_unit"] = await self.parts.services.executor.run(self.parts.supervisor.outdated_unit)
         if Detail.LOADS in details:
             facts["loads"] = pack_loads(self.measuring.loads())
         if Detail.VOLUME_LOADS in details:
@@ -433,7 +452,7 @@ class Sheep:
         state = self.state
         awaited: list[NodeId] = []
         if state.status is not ClusterStatus.OK:
-            here = {node.id for node in state.members}
+            here = {node.id for node in state.members}.difference(self.control.membership.awaited())
             awaited = [node.id for node in self.control.membership.epoch_nodes if node.id not in here]
         if not state.joining and not self._ready_told:
             self._ready_told = True
@@ -452,7 +471,7 @@ class Sheep:
         if state.joining:
             return "joining the cluster"
         if state.status is ClusterStatus.OK:
-            return f"serving, epoch {state.epoch}, {len(state.members)} sheep"
+            return f"serving{' without disks' * state.lacks_disks}, epoch {state.epoch}, {len(state.members)} sheep"
         if not state.formatted:
             return "waiting for the first 'dog cluster format'"
         others = f" and {len(awaited) - AWAITED_MAX} more" if len(awaited) > AWAITED_MAX else ""
@@ -499,8 +518,11 @@ class Sheep:
                 tasks.start_soon(self._run_membership)
                 if self.config.witness:
                     tasks.start_soon(self.standby_paths.run)
+                if (manager := self.disk_manager) is not None:
+                    tasks.start_soon(manager.run)
                 if self.parts.disk_watch is not None:
-                    tasks.start_soon(self.parts.disk_watch.run, self.control.membership.leave)
+                    hang = None if manager is None else manager.hang
+                    tasks.start_soon(self.parts.disk_watch.run, self.control.membership.leave, hang)
                 front = transport.for_front_ends
                 if self.config.shares_ports and (sharing := front.sharing_ports()) is not front:
                     front = sharing

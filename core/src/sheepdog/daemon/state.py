@@ -62,6 +62,8 @@ class SheepState:
         self.has_served = False  # was OK at least once: requests then wait for a re-join instead of being refused
         self.joining = True  # the cluster's status is not known yet, and object requests wait for it
         self.excluded = False  # has left because its data path is broken, and waits until it works
+        self.lacks_disks = False
+        """This storage node runs without its disks (``disk_manager``). ``me`` says so from its next join on."""
         self.alive: Callable[[], bool] = always
         """Whether this sheep is certainly still a member, so that no node can have seen its ``Left``.
 

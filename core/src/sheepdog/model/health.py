@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
+from sheepdog.model.disk_health import awaited_disks, lacking_findings, lacking_nodes, unit_notices
 from sheepdog.model.drives import hardware_of
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import quorum_finding, refused_hosts, shared_zones, waiting_advice
@@ -151,11 +152,12 @@ def judge(facts: Facts) -> list[Problem]:
     checks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
         _voters, _certificates, _schedules, _hosts, _zones, _local_access, _classes, _stores, _jobs, _modules,
-        _tenants, _shortages,
+        _tenants, _shortages, _lacking,
     )  # fmt: skip
     found = [problem for check in checks for problem in check(facts)]
     if facts.census is not None:
         explained = any(problem.about in ("recovery", "absent", "copies", "missing", "sick") for problem in found)
+        explained |= bool(lacking_nodes(dict(_answers(facts))))
         for row in census_findings(facts.census, explained=explained):
             found.append((Problem if row[1] == "census" else Consequence)(*row))
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -287,6 +289,14 @@ def _status(facts: Facts) -> Iterator[Problem]:
                 text += f"; it cannot reach {_named(health['unreachable'])}"
             advice = "check the network and the firewalls; the node rejoins automatically"
             yield Problem(outside, "outside", text, advice)
+        elif not running and (disks := awaited_disks(health, dict(_answers(facts)))):
+            advice = "bring them back; 'dog node md unplug' gives a disk up, with the data that only it has"
+            if "in_s" in (resume := health.get("resume", {})):
+                advice = waiting_advice(resume)
+            elif "obstacle" in resume:
+                advice += f". The cluster cannot resume automatically: {resume['obstacle']}"
+            yield Problem(BROKEN, "waiting", f"the cluster waits for the disks of {', '.join(disks)}", advice)
+            return
         elif health["awaited"] and not running:
             down = [node for node in health["awaited"] if node in down_nodes(facts.members)]
             advice = waiting_advice(health.get("resume", {}))
@@ -480,6 +490,8 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
     present = {member.name for member in facts.members}
     for name, left_s in sorted((waits | maintenance).items()):
         off, left = f"'dog node maintenance {name} off'", duration_text(max(left_s, 0))
+        if name in waits and name in lacking_nodes(dict(_answers(facts))):
+            continue
         if name in waits:
             why = "is down for maintenance" if name in maintenance else "is down"
             text = f"{name} {why}, and the cluster waits {left} more before it rebuilds its data"
@@ -488,6 +500,14 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
         else:
             text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
             yield Problem(HEALTHY, "maintenance", text, f"{off} ends that")
+
+
+def _lacking(facts: Facts) -> Iterator[Problem]:
+    severity = DEGRADED if serving(facts.members) else BROKEN
+    for text, advice in lacking_findings(dict(_answers(facts)), _waits(facts), duration_text):
+        yield Cause(severity, "disk", text, advice)
+    for text, advice in unit_notices(dict(_answers(facts))):
+        yield Problem(HEALTHY, "service", text, advice)
 
 
 def _drains(facts: Facts) -> Iterator[Problem]:

@@ -206,6 +206,15 @@ class Node:
         return self.vnodes == 0
 
     @property
+    def lacks_disks(self) -> bool:
+        """Whether this is a storage node that runs without its disks. Its data counts as absent."""
+        return bool(self.drain_zones) and not (self.space or self.vnodes)
+
+    def without_disks(self) -> Node:
+        """The record that the node has then: that of a drained node without space, which every release understands."""
+        return Node(self.id, 0, self.zone, drain_zones=1)
+
+    @property
     def shares(self) -> frozenset[tuple[int, int]]:
         """(disk id, vnodes) of each disk: all that the ring knows of the disks."""
         return frozenset((disk.id, disk.vnodes) for disk in self.disks) if self.disks else NO_SHARES

@@ -173,6 +173,11 @@ class Ring:
         return found
 
     @property
+    def present(self) -> set[NodeId]:
+        """The members, except those that run without their disks. Whatever these have stored is here."""
+        return {node.id for node in self.nodes if not node.lacks_disks}
+
+    @property
     def places(self) -> object:
         """An object that is identical for all rings with the same storage nodes."""
         return self._circle

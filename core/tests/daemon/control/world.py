@@ -339,7 +339,8 @@ class Recorder:
 class Backend:
     def __init__(self, disks, executor, gateway):
         self.storedir = disks
-        self.executor = executor
+        self.executor = self.store_executor = executor
+        self.outlives_disks = False
         self.store = None if gateway else disks
         self.store_name = "plain"
         self.store_names = ("tree", "plain")

@@ -132,6 +132,8 @@ class DiskDrains(Kind):
     async def step(self, work: Work, progress: Progress) -> None:
         """Returns when the disk is out of use, or the setting no longer names it."""
         await self._settings.complete()
+        while self._lacks_disks():
+            await anyio.sleep(POLL_S)
         member, name, path = self._member, work.target.encode(), self.path(self._state.me.id)
         if not path:
             return
@@ -156,6 +158,10 @@ class DiskDrains(Kind):
             return Outcome(FAILED, "the disk failed before it was empty; keep it until the cluster is healthy")
         return Outcome(FAILED, "it is the last disk of its node") if path in self._member.disks() else Outcome(DONE)
 
+    def _lacks_disks(self) -> bool:
+        """The drain continues when the node has its disks again."""
+        return self._state.me.lacks_disks or not self._member.disks()
+
     def _can_leave(self, path: str) -> bool:
         """Whether the disk is in use and is not the node's last one. It or all others may have failed meanwhile."""
         disks = self._member.disks()
@@ -163,8 +169,8 @@ class DiskDrains(Kind):
 
     async def _emptied(self, path: str) -> bool:
         idle_polls = 0
-        while self.path(self._state.me.id) == path and self._can_leave(path):
-            if self._state.serving and not self._member.is_recovering():
+        while self.path(self._state.me.id) == path and (self._lacks_disks() or self._can_leave(path)):
+            if self._state.serving and not (self._lacks_disks() or self._member.is_recovering()):
                 if not await self._member.uses_disk(path):
                     return self._can_leave(path)
                 idle_polls += 1

@@ -75,7 +75,7 @@ class HostDrains(Kind):
         :param away: nodes that are in maintenance.
         :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, the feature is off.
         """
-        nodes = [node for node in nodes if node.space and not self.zones(node.id)]
+        nodes = [node for node in nodes if (node.space or node.lacks_disks) and not self.zones(node.id)]
         if not nodes:
             return
         survey, _ = await self.plan(nodes, away)
@@ -141,7 +141,8 @@ class HostDrains(Kind):
 
     def _is_outdated(self) -> bool:
         state = self._state
-        return state.serving and (not state.settings_complete or state.me.drain_zones != self.zones(state.me.id))
+        differs = not state.settings_complete or state.me.drain_zones != self.zones(state.me.id)
+        return state.serving and not state.me.lacks_disks and differs
 
     async def _announce(self) -> None:
         """Retries until the announced record of this sheep matches the setting."""
@@ -152,9 +153,7 @@ class HostDrains(Kind):
                 zones = self.zones(state.me.id)
                 if zones:
                     await self._context.require(Feature.DRAIN)
-                if zones != state.me.drain_zones and not self._settings.text(
-                    subjects.REMOVED, state.me.id.text.encode()
-                ):
+                if self._is_outdated() and not self._settings.text(subjects.REMOVED, state.me.id.text.encode()):
                     logger.info("this sheep %s", "is drained" if zones else "stores objects again")
                     with anyio.move_on_after(ANNOUNCE_S):
                         await self._member.announce(replace(state.me, drain_zones=zones))

@@ -48,7 +48,7 @@ class HostCommands:
         """
         state = self._state
         drain = ""
-        if state.me.drain_zones:
+        if state.me.drain_zones and not state.me.lacks_disks:
             needed = await self._surveyor.needed(self._member.clean_epoch)
             stores = any(node.id == state.me.id for node in state.ring.storage)
             drain = "suspended" if stores else "running" if state.me.id in needed else "done"
@@ -128,7 +128,7 @@ class HostCommands:
                 name=node.id.text,
                 zone=node.zone,
                 present=node.id in members,
-                gateway=not node.space,
+                gateway=not (node.space or node.lacks_disks),
                 maintenance_s=left_s.get(node.id.text, 0),
                 draining=(draining := bool(self._drains.zones(node.id))),
                 drained=draining and bool(node.drain_zones) and node.id not in needed,

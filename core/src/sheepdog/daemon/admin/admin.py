@@ -323,10 +323,10 @@ class Admin:
 
     async def _reweigh(self) -> None:
         store = self._backend.store
-        if store is None:
+        if store is None or self._state.lacks_disks:
             return
         try:
-            space = (await self._backend.executor.run(store.reweigh)).weight_bytes
+            space = (await self._backend.store_executor.run(store.reweigh)).weight_bytes
             if self._state.mode is VnodeMode.DISK:
                 self._disk_list.changed()
                 return

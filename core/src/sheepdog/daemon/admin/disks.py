@@ -20,6 +20,8 @@ class DiskOperations:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self.in_any_status = backend.outlives_disks
+        """The cluster may be waiting for the very disks that the operator wants to replace."""
 
     async def md_info(self, request: Request) -> Response:
         """MD_INFO; a gateway has no disks. The space that the sheep reserves for itself counts as free."""
@@ -34,7 +36,7 @@ class DiskOperations:
                 for index, disk in enumerate(store.disks() if store is not None else ())
             )
 
-        return Response(body=MdInfo(await self._backend.executor.run(measure)).pack())
+        return Response(body=MdInfo(await self._backend.store_executor.run(measure)).pack())
 
     async def md_plug(self, request: Request) -> Response:
         """MD_PLUG: SUCCESS when at least one of the directories was added. The variant may name their class."""

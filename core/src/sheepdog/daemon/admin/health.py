@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.runtime.awaiting import SharedQuery, each
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.features import KNOWN
 from sheepdog.model.health import Member
 from sheepdog.model.health_details import REPORT_BYTES_MAX, Detail
@@ -128,7 +129,10 @@ class Health:
         state, backend = self._state, self._backend
         recovery = backend.recovery.status()
         proof = self._transport.proof
-        disks = () if backend.store is None else await self._disks.run(backend.executor, backend.store.disks)
+        disks: Sequence[DiskInfo] = ()
+        if backend.store is not None:
+            with suppress(StoreDeviceError):  # the node has just lost them
+                disks = await self._disks.run(backend.store_executor, backend.store.disks)
         facts = {
             "version": self._version,
             "knows": sorted(KNOWN),

@@ -141,7 +141,7 @@ class Measuring:
             self._last_good = {kind: await self._times(subject) for kind, subject in KINDS.items()}
             backend = self._backend
             self._driver = await self._membership.driver_words()
-            used = await backend.executor.run(backend.store.disks) if backend.store is not None else ()
+            used = await backend.store_executor.run(backend.store.disks) if backend.store is not None else ()
             self._disks = [
                 DiskUse(disk.path, disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes)
                 for disk in used

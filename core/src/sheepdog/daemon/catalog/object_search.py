@@ -65,7 +65,7 @@ class ObjectSearch:
             keys = () if store is None else store.keys()
             return sorted({key.oid for key in keys if self._is_kind(key.oid) and vid_of(key.oid) in wanted})
 
-        return await self._backend.executor.run(find)
+        return await self._backend.store_executor.run(find)
 
     async def _insist(self, node: NodeId, numbers: list[int]) -> list[int]:
         """As ``_ask``; nothing if the member leaves, since the others have its replicas."""

@@ -47,11 +47,14 @@ class Absence:
         The parameters are those of ``_missed``.
         """
         log = self._log
-        if self._backend.store is not None and log.own_epoch and await self._missed(members, noticed_s):
+        if self._backend.store is None or not log.own_epoch:
+            return
+        last, _ = await log.last_with_disks()
+        if last < log.own_epoch or await self._missed(members, noticed_s):
             if log.clean:
                 log.clean = False
                 await log.write_config()
-            await self._backend.recovery.retire_outdated(log.own_epoch, members)
+            await self._backend.recovery.retire_outdated(last, members)
 
     async def _holds_many(self) -> bool:
         """Whether marking the shards would take long enough for others to notice."""

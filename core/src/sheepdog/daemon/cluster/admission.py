@@ -45,6 +45,11 @@ class Member:
         """Whether it has been neither admitted nor refused yet."""
         return not self.admitted and not self.refused
 
+    def reports(self, flag: str) -> bool:
+        """Whether that field of its ``host_reports.Report`` was set when it joined."""
+        report = self.greeting.directory.get("report")
+        return isinstance(report, dict) and report.get(flag) is True
+
     def admit(self) -> Member:
         """The member as admitted, without the parts of its greeting that are now in the replicated state."""
         own = {key: value for key, value in self.greeting.directory.items() if key == "report"}

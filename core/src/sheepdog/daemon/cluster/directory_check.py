@@ -92,7 +92,9 @@ class DirectoryCheck(DirectoryGuard):
         outdated = self._reports.is_outdated(me, report)
         reason = self._misplaced(me, report, before)
         erase = False
-        if reason is None and outdated and not report.empty:
+        if reason is None and outdated and self._state.lacks_disks:
+            reason = f"{report.base} is an old copy, and its disks are not usable. Put back the current directory"
+        elif reason is None and outdated and not report.empty:
             has_data = self._reports.has_data
             gap = await self._gap(report, epoch, lambda node, number: node != me and has_data(node, number, epoch))
             erase = gap is None
@@ -111,15 +113,17 @@ class DirectoryCheck(DirectoryGuard):
         if erase:
             logger.warning("%s is an old copy; its objects are erased and rebuilt from the other hosts", report.base)
             await backend.switch(self._state.store_name)
-        if doubtful and not report.empty:
+        if doubtful and self._state.lacks_disks:
+            await backend.recovery.data_lost(epoch)  # so that all shards are compared when the disks are back
+        elif doubtful and not report.empty:
             # Stale versions are used only where no other host has a live one.
-            await backend.recovery.retire_all(log.own_epoch or 1)
+            await backend.recovery.retire_all((await log.last_with_disks())[0] or 1)
         return None
 
     async def serving(self) -> None:
         report = self._generations.report()
         outdated = self._reports.is_outdated(self._state.me.id, report)
-        await self._generations.begin(incomplete=outdated or report.incomplete)
+        await self._generations.begin(incomplete=outdated or self._generations.identity.is_incomplete)
 
     async def _gap(self, report: Report, epoch: int, has_data: Callable[[NodeId, int], bool]) -> str | None:
         """Why the other hosts cannot replace everything that the old copy contains or should contain."""

@@ -82,6 +82,20 @@ class EpochLog:
         self._times[epoch] = record.time
         return epoch, record.nodes, record.classes
 
+    async def last_with_disks(self) -> tuple[int, Node | None]:
+        """``own_epoch`` and this sheep's record there, or the last ones before it began to run without its disks."""
+        storedir, me, newest = self._backend.storedir, self._state.me.id, self.own_epoch
+
+        def find() -> tuple[int, Node | None]:
+            for epoch in range(newest, 0, -1):
+                record = storedir.read_epoch(epoch)
+                own = None if record is None else next((node for node in record.nodes if node.id == me), None)
+                if not (epoch < newest if own is None else own.lacks_disks):
+                    return epoch, own
+            return min(newest, 1), None
+
+        return await self._backend.executor.run(find)
+
     async def write_config(self, *, clean: bool = False) -> None:
         """Writes the state's configuration to the config file.
 
@@ -145,14 +159,15 @@ class EpochLog:
         """
         state, backend, valid = self._state, self._backend, epoch - advanced
         if self.own_ctime == state.ctime:
-            if self.own_epoch and all(node.id != state.me.id for node in before):
+            if self.own_epoch and all(node.id != state.me.id or node.lacks_disks for node in before):
                 ours = await self.read(valid) if self.own_epoch >= valid > 1 else None
                 if ours is not None and _ids(ours.nodes) != _ids(before):
                     # Recovery would take our shards for those of the cluster's epoch with that number.
                     await self.forget(valid - 1)
                     self.own_epoch = valid - 1
                 # This sheep has missed an epoch. Its shards may be outdated, but others may need them.
-                await backend.recovery.retire_outdated(self.own_epoch, before, epoch)
+                if not state.lacks_disks:
+                    await backend.recovery.retire_outdated((await self.last_with_disks())[0], before, epoch)
             await self.forget(epoch)
             self._agreed = {valid: _ids(before)}
         else:

@@ -63,11 +63,18 @@ class Epochs(SessionOwner):
     # ---- members
 
     def awaited(self) -> list[NodeId]:
-        """The absent members of the last epoch, for which the cluster waits."""
+        """The members of the last epoch for which the cluster waits: they are absent, or their disks are."""
         if self.state.status is ClusterStatus.OK:
             return []
         here = {member.node.id for member in self.members()}
-        return [node.id for node in self.epoch_nodes if node.id not in here]
+        lacking = {one.node.id for one in self.members() if one.node.lacks_disks} if self._awaits_disks() else set()
+        return [
+            node.id for node in self.epoch_nodes if node.id not in here or (node.id in lacking and not node.lacks_disks)
+        ]
+
+    def _awaits_disks(self) -> bool:
+        """All members must start the cluster at the same event, and release 1.4 does not wait for disks."""
+        return all(member.reports("awaits_disks") for member in self.members())
 
     def members(self) -> list[Member]:
         """Admitted members, oldest first."""
@@ -150,8 +157,10 @@ class Epochs(SessionOwner):
                 await self.begin_epoch(vacancies=vacancies)
             else:
                 self._install_ring()
-        elif last.keys() <= present.keys() and not self.metadata.is_awaited():
-            if present != last:
+        elif not self.awaited() and not self.metadata.is_awaited():
+            if present != last or (
+                self._awaits_disks() and any(one.reports("disk_given_up") for one in self.members())
+            ):
                 await self.begin_epoch()
             else:
                 await self._resume()

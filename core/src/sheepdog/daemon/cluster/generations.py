@@ -90,9 +90,11 @@ class Generations:
             epoch=self._log.own_epoch,
             last_clean_epoch=record.last_clean_epoch,
             lossy_epoch=self._activity().lossy_epoch,
-            incomplete=record.incomplete or identity.disk_lost or identity.disk_outdated,
+            incomplete=identity.is_incomplete or self._state.lacks_disks,
             ending=self._ending,
             grace_s=self._resume_after_s,
+            awaits_disks=True,
+            disk_given_up=identity.disk_given_up,
         )
 
     def greeting(self) -> Fields:
@@ -111,6 +113,7 @@ class Generations:
         self._serving = self._has_served = True
         self._ending = LEFT  # until its log has the epoch: it may have voted for epochs that it does not know yet
         self._reported = None
+        self.identity.disk_given_up &= self._state.lacks_disks
         await self._save(self._activity()._replace(incomplete=incomplete or self.identity.record.incomplete))
         if self._failure and self.identity.record.ending == SHUT_DOWN:
             raise ConfigError(self._failure)
@@ -231,7 +234,7 @@ class Generations:
             address=address,
             generation=max(record.generation, self.reports.generation(address)) + 1,
             last_clean_epoch=activity.last_clean_epoch,
-            incomplete=activity.incomplete,
+            incomplete=activity.incomplete or (record.incomplete and self._state.lacks_disks),
             epoch=self._state.epoch if self._state.thin and self._state.status is ClusterStatus.OK else 0,
         )
 

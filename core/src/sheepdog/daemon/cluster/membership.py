@@ -12,10 +12,12 @@ The base classes have the other jobs: ``session`` keeps the session, ``epochs`` 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
+
+from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.cluster import ClusterDriver, Delivered, Event, Joined, Left, Updated
 from sheepdog.contracts.services import Services
@@ -70,6 +72,7 @@ class Membership(Joining):
         self.witness = witness
         self._coders = coders
         self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
+        self.before_join: Callable[[], Awaitable[None]] = checkpoint  # may change ``state.me``
         self._lifecycle = lifecycle
         self._random = services.random
         self._left_hooks: list[Callable[[NodeId], None]] = []
@@ -86,6 +89,11 @@ class Membership(Joining):
         """Waits until this sheep has handled every event up to ``position``."""
         while self.done < position or not self.admitted:
             await self._progress.wait()
+
+    async def mark_stale(self) -> None:
+        """Marks the shards stale that the cluster has changed without this sheep's disks. No request waits for it."""
+        if not self.gateway:
+            await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
 
     async def update(self, node: Node) -> None:
         """Announces this sheep's new record, and waits until it has been delivered here.
@@ -114,8 +122,9 @@ class Membership(Joining):
             # The session may have ended while an epoch was being written.
             epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
             self.state.install(epoch=epoch)
-        if not self.gateway:
-            await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
+        await self.before_join()
+        if not self.state.lacks_disks:
+            await self.mark_stale()
         self._nonce = self._random.getrandbits(64)  # tells one join from the next
         metadata, server = await self.metadata.greeting(), await self.own_server()
         states, unfinished = inventory(self.state.vdis)
@@ -129,16 +138,22 @@ class Membership(Joining):
             return
         state = self.state
         epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
-        drain_zones = next((node.drain_zones for node in self.epoch_nodes if node.id == state.me.id), 0)
-        state.me = replace(state.me, drain_zones=drain_zones)
+        _, stored = await self.log.last_with_disks()
+        if not state.me.lacks_disks:
+            state.me = replace(state.me, drain_zones=0 if stored is None else stored.drain_zones)
         data = await self._backend.executor.run(self._backend.storedir.read_codings)
         state.codings.update(unpack_record(data, state.ctime))
-        if self._backend.store is not None:
-            recycle = bool(state.flags & ClusterFlag.RECYCLE_VID)
-            state.vdis.merge(await self._backend.use(partial(local_states, ctime=state.ctime, recycle=recycle)))
+        await self.load_volumes()
         for load in self.loaders:
             await load()
         state.install(epoch=epoch)
+
+    async def load_volumes(self) -> None:
+        """Adds the volumes whose inodes are stored here to the table. For a sheep that has not served yet."""
+        state = self.state
+        if self._backend.store is not None:
+            recycle = bool(state.flags & ClusterFlag.RECYCLE_VID)
+            state.vdis.merge(await self._backend.use(partial(local_states, ctime=state.ctime, recycle=recycle)))
 
     def _greeting(self, inventory: Iterable[VdiState], unfinished: Iterable[Any], *, complete: bool) -> Greeting:
         state = self.state
@@ -164,7 +179,7 @@ class Membership(Joining):
         )
 
     def _ended(self) -> None:
-        self.guard.session_ended(on_purpose=self._able is not None or self._give_up or self._refusal is not None)
+        self.guard.session_ended(on_purpose=self._is_leaving_on_purpose or self._refusal is not None)
         self.admitted = False
         self._deciding = None
         self._serving = False
@@ -218,7 +233,7 @@ class Membership(Joining):
             return
         last = member.node.space and not any(other.node.space for other in self.members())
         if last and self.state.status is ClusterStatus.OK:
-            if self.witness:  # it rejoins, and then waits for the storage node that was the last to serve
+            if self.witness or self.state.lacks_disks:  # it rejoins, and waits for the node that was the last to serve
                 self._give_up = True
                 self._stop_serving()
                 return

@@ -164,6 +164,8 @@ class Resume:
         for node, report in reports.items():
             if self._reports.is_outdated(node, report) or (report.empty and node in last):
                 return f"{node.text} has lost the newest content of its directory, and may have known a later epoch"
+        if last <= reports.keys():
+            return None  # only disks are absent
         endings = {node: report.ending for node, report in reports.items() if report.epoch == epoch and node in last}
         if 2 * sum(ending == SHUT_DOWN for ending in endings.values()) > len(last):
             return None
@@ -178,7 +180,7 @@ class Resume:
             if ending == LEFT:
                 return f"the absent hosts may have continued after {node.text} left, and may have newer data"
         recorded = self._membership.recorded_epochs()
-        for node in self._membership.awaited():
+        for node in sorted(last - reports.keys()):
             ctime, served = recorded.get(node.text, (0, 0))
             if ctime != self._state.ctime:
                 return f"the raft voters have no record of the last epoch of {node.text}, which may have newer data"

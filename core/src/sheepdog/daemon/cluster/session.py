@@ -55,6 +55,8 @@ class SessionOwner(ABC):
         self._refusal: str | None = None
         self._give_up = False  # this session leads nowhere: leave and join again
         self._able: Callable[[], Awaitable[None]] | None = None  # returns when a rejoin can succeed
+        self._joining = anyio.CancelScope()  # of the preparations for the next session
+        self._rejoins = False
         self._spread = 0.5 + crc32(state.me.id.text.encode()) / 2**32  # spreads the rejoins of sheep that left together
 
     # ---- of the subclass
@@ -90,13 +92,18 @@ class SessionOwner(ABC):
             while self._able is not None:
                 able, self._able = self._able, None
                 await able()
-            greeting, more = await self._prepare(again=joined)
+            self._rejoins = False
+            with anyio.CancelScope() as self._joining:
+                greeting, more = await self._prepare(again=joined)
+            if self._joining.cancel_called:
+                continue
             since: float | None = None
             try:
                 async with self._driver.join(self.state.me, greeting) as session:
                     joined = True
                     since = anyio.current_time()
-                    await self._serve(session, more)
+                    if not self._rejoins:
+                        await self._serve(session, more)
             except ClusterUnavailable as error:
                 logger.warning("cannot join%s yet, waiting: %s", " again" if joined else "", error)
             except SessionLost:
@@ -109,7 +116,7 @@ class SessionOwner(ABC):
                 self._stop_serving()
                 self._ended()
                 self._tick()
-            if since is not None and not self._give_up and self._able is None:
+            if since is not None and not self._is_leaving_on_purpose:
                 # Every rejoin is work for all members. If hosts are too busy to keep their sessions, rejoining at once
                 # would keep them that busy.
                 lasted = anyio.current_time() - since
@@ -119,6 +126,8 @@ class SessionOwner(ABC):
                 raise JoinRefused(self._refusal)
             if self.state.status in (ClusterStatus.SHUTDOWN, ClusterStatus.KILLED):
                 return
+            if self._rejoins and since is not None:
+                continue
             if joined:
                 logger.warning("the session with the cluster ended, joining again")
             await anyio.sleep(REJOIN_S if since is None or pause <= REJOIN_S else pause * self._spread)
@@ -130,6 +139,18 @@ class SessionOwner(ABC):
         self._stop_serving()
         if self._tasks is not None:
             self._tasks.cancel_scope.cancel()
+
+    def rejoin(self) -> None:
+        """Leaves the cluster and joins again at once, because this sheep's disks have changed. Returns at once."""
+        self._rejoins = True
+        self._stop_serving()
+        self._joining.cancel()
+        if self._tasks is not None:
+            self._tasks.cancel_scope.cancel()
+
+    @property
+    def _is_leaving_on_purpose(self) -> bool:
+        return self._able is not None or self._give_up or self._rejoins
 
     async def _serve(self, session: ClusterSession, more: list[bytes]) -> None:
         self._session = session

@@ -78,7 +78,9 @@ class SickNodes:
         self._records: dict[NodeId, _Record] = {}
         self._departures: dict[NodeId, deque[float]] = {}
         self._membership.sequencer.register(SICK, self._apply)
+        self._lacking: set[NodeId] = set()  # the members that have joined without their disks
         self._membership.on_left(self._left)
+        self._state.observe(lambda: self._lacking.update(node.id for node in self._state.members if node.lacks_disks))
 
     def symptoms(self) -> dict[NodeId, Symptom]:
         """The members that have recently failed this sheep's trials, whether or not they have stepped aside."""
@@ -98,7 +100,8 @@ class SickNodes:
         return settings.text(SICK_HOSTS, node.text.encode()) or (SERVE if settings.text(SICK_HOSTS, b"") == OFF else "")
 
     def _left(self, node: NodeId) -> None:
-        if not self._is_in_maintenance(node):
+        lacked_disks, self._lacking = node in self._lacking, self._lacking - {node}
+        if not self._is_in_maintenance(node) and not lacked_disks:  # such a node leaves to return with them
             self._departures.setdefault(node, deque(maxlen=FLAPS)).append(self._clock.monotonic())
 
     # ---- deciding

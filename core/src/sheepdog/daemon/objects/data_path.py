@@ -58,7 +58,7 @@ class DataPath:
         :param logs: returns each connection's log of changes that were applied and may not be complete.
         """
         state, batcher = dispatcher.state, peers.batcher
-        self._batcher = batcher
+        self._state, self._batcher, self._clock = state, batcher, clock
         self._cache = cache = None if shards is None else WriteCache(shards, intents, start, clock.monotonic())
         if cache is not None:
             divergent.oids.update(dict.fromkeys(cache.crashed))
@@ -88,6 +88,13 @@ class DataPath:
         self.changed_ranges = ChangedRanges(dispatcher, placer, primary, peers, shards)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
 
+    def store_reopened(self) -> None:
+        """Continues as after a crash, because the node has opened its store again."""
+        assert self._cache is not None, "a gateway has no store"
+        self._cache.restart(int(self._clock.time()) & 0xFFFFFFFF, self._clock.monotonic())
+        self.primary.divergent.oids.update(dict.fromkeys(self._cache.crashed))
+        self.striped.undo.load()
+
     def tick(self, now: float) -> None:
         """Runs retries and checks deadlines. It is called several times a second while ``busy``."""
         self.gateway.parked.tick(now)
@@ -96,12 +103,12 @@ class DataPath:
         self.fences.tick(now)
         self.resync_scheduler.tick(now)
         self.gateway.flushes.tick(now)
-        if self._cache is not None:
+        if self._cache is not None and not self._state.lacks_disks:
             self._cache.tick(now, self.primary.divergent.marked)
 
     async def close(self) -> None:
         """Makes the cached writes durable. No request may follow."""
-        if self._cache is not None:
+        if self._cache is not None and not self._state.lacks_disks:
             await result_of(self._batcher, partial(self._cache.close, self.primary.divergent.marked))
 
     @property

@@ -49,7 +49,7 @@ class DivergentObjects:
 
     __slots__ = (
         "_incomplete", "_inflight", "_next", "_noted", "_notes", "_outlasting", "failures", "hopeless", "low_water",
-        "oids", "refused", "remarked", "spread",
+        "oids", "pinned", "refused", "remarked", "spread",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +74,8 @@ class DivergentObjects:
         """Marked objects that differ because the local disk had no room for a change."""
         self.remarked: set[int] = set()
         """Objects that were marked for another node's change since this one last asked for their resync."""
+        self.pinned: frozenset[int] = frozenset()
+        """Objects whose notes outlast all periods, while the disks that have them are away."""
         self.spread = spread
         self.failures: dict[int, int] = {}
         """How often the resync of each marked object has failed with the current members."""
@@ -189,7 +191,13 @@ class DivergentObjects:
 
     def recent(self) -> set[int]:
         """The objects noted in the present period, and the marked ones. All unfinished changes are among them."""
-        return self._noted.union(self.oids)
+        return self._noted.union(self.oids, self.pinned)
+
+    def pin(self, oids: Iterable[int]) -> None:
+        """Notes the objects, and adds them to ``pinned``."""
+        self.pinned = self.pinned.union(oids)
+        for oid in sorted(self.pinned - self._noted):
+            self._note(oid)
 
     def _note(self, oid: int) -> None:
         self._noted.add(oid)
@@ -201,7 +209,7 @@ class DivergentObjects:
         :param logs: of all connections.
         """
         self._noted = self.unfinished(logs)
-        self._notes.turn(sorted(self._noted))
+        self._notes.turn(sorted(self._noted | self.pinned))
 
     def unfinished(self, logs: Iterable[AppliedLog]) -> set[int]:
         """The objects with a change that this sheep has, and another replica node may lack."""

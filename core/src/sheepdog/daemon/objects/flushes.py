@@ -176,7 +176,7 @@ class Flushes:
         for node in nodes:
             if node != state.me.id:
                 self._peers.link(node).request(CacheFlush(), epoch, partial(answered, node, one), patient=True)
-            elif self._cache is None:
+            elif self._cache is None or state.lacks_disks:
                 one(0)
             else:
                 verifiers[node] = self._cache.verifier

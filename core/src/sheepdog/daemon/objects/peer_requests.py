@@ -300,7 +300,7 @@ class PeerRequests:
 
     def _flush_cache(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         cache = self._gateway.primary.cache
-        if cache is None:
+        if cache is None or self._state.lacks_disks:
             respond(0, None)
         else:
             variant = messages.CacheFlush.variant(cache.verifier)

@@ -87,12 +87,7 @@ class ShardUndo:
         self._divergent = divergent
         self._peers = peers
         self._shards = shards
-        self.memory = shards.store.log.undo_left.copy() if shards and shards.store.log else UndoMemory()
-        if shards is not None:
-            try:
-                _retire_revived(shards.store, self.memory.records.values())
-            except StoreError as error:
-                logger.warning("interrupted rollbacks cannot be checked: %s", error)
+        self.load()
         self._introduced: set[NodeId] = set()  # in this epoch
         self._preparing: dict[int, int] = {}
         """By oid, the numbers of the changes that wait for the disk and have no record yet.
@@ -103,6 +98,16 @@ class ShardUndo:
         self._epoch = 0
         state.observe(self._state_changed)
         self.renumber()
+
+    def load(self) -> None:
+        """Takes over the undo state that the opening of the store has found."""
+        shards = self._shards
+        self.memory = shards.store.log.undo_left.copy() if shards and shards.store.log else UndoMemory()
+        if shards is not None:
+            try:
+                _retire_revived(shards.store, self.memory.records.values())
+            except StoreError as error:
+                logger.warning("interrupted rollbacks cannot be checked: %s", error)
 
     def renumber(self) -> None:
         """Begins a new series of numbers, so that the low-water mark of the former one stays where it is.

@@ -78,7 +78,7 @@ class CatchUp:
     @property
     def is_ready(self) -> bool:
         """Whether a last round would be short, or as short as it can get. A sick node will serve nothing."""
-        return not self._standby or not self._rounds_left or self._is_sick()
+        return not self._standby or not self._rounds_left or self._is_sick() or self._state.lacks_disks
 
     # ---- the beginning
 

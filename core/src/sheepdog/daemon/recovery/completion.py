@@ -116,7 +116,7 @@ class Completion:
         logger.info("all nodes are recovered, epoch %d", epoch)
         again = shared.progress.clean_epoch == epoch
         shared.progress.clean_epoch = epoch
-        shared.progress.learn({member.id.text: epoch for member in state.ring.nodes})
+        shared.progress.learn({member.text: epoch for member in state.ring.present})
         shared.divergent.trust()
         self._became_clean(epoch)
         if not self._run.active:
@@ -132,6 +132,6 @@ class Completion:
     def purge_soon(self, again: bool) -> None:
         """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
         assert self._shared.progress.clean_epoch == self._state.epoch, "a member may still need the stale shards"
-        if self._purger is not None:
+        if self._purger is not None and not self._state.lacks_disks:
             self._spawn(self._purger.purge, self._shared.generation, again)
         self._sweep()  # for volumes that were deleted before or during the recovery

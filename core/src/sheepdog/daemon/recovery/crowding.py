@@ -48,14 +48,14 @@ class Crowding:
     async def begin(self, ring_of: RingOf) -> None:
         """Finds out whether a failure has caused this recovery. Called when it has listed its work."""
         progress, state = self._shared.progress, self._state
-        members = {node.id for node in state.ring.nodes}
+        members = state.ring.present
         self._failure, self._until = not progress.clean_epoch or progress.lossy >= progress.clean_epoch, 0.0
         for epoch in range(state.epoch - 1, progress.clean_epoch - 1, -1):
             if self._failure:
                 return
             ring = await ring_of(epoch)
             self._failure = ring is None or any(node.id not in members for node in ring.storage)
-            members &= {node.id for node in (ring or state.ring).nodes}
+            members &= (ring or state.ring).present
 
     async def pauses(self, key: ShardKey, *, local: bool) -> bool:
         """Whether the shard has to wait. If not, its space counts as taken.

@@ -93,7 +93,7 @@ class Deferral:
         present, classes = self._present(), state.ring.plain.classes
         nodes = {node.id: node for node in state.ring.nodes if node.id in present}
         if self.keeps_sick:
-            nodes |= {node.id: node for node in state.members if node.id in state.ring.vacancies.sick}
+            nodes |= {node.id: node for node in state.members if node.id in state.ring.vacancies.sick and node.space}
         nodes |= {one.node.id: one.node for one in awaited}
         ring = weighted_ring(nodes.values(), state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=classes)
         found = set()
@@ -106,4 +106,4 @@ class Deferral:
         return found
 
     def _present(self) -> set[NodeId]:
-        return {node.id for node in self._state.ring.nodes} - self._state.ring.vacancies.sick
+        return self._state.ring.present - self._state.ring.vacancies.sick

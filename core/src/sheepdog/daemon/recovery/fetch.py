@@ -231,7 +231,7 @@ class Finder(Asker):
             if clean_epoch and older < clean_epoch and not found.parts:
                 if fellows is None:
                     last = await self.ring(clean_epoch)
-                    fellows = {node.id for node in last.nodes} if last is not None else set()
+                    fellows = last.present if last is not None else set()
                 clean_epoch_of = self._shared.progress.clean_epoch_of
                 if any(node in fellows or clean_epoch_of.get(node.text, 0) > older for node in replica_nodes):
                     continue

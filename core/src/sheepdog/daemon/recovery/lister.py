@@ -177,7 +177,7 @@ class Lister:
         moved = moves(old_ring, state.ring, state.widths) if many and was_clean else None
         if moved is None or state.flags & ClusterFlag.AVOID_DISK_FULL:  # ``overfull`` needs every object
             return None, set()
-        me, there = state.me.id, {node.id for node in old_ring.nodes}
+        me, there = state.me.id, old_ring.present
         replica_nodes = {node for before, now in moved if me in now and me not in before for node in before}
         return replica_nodes, {node.id for node in state.ring.nodes if node.id not in there}
 

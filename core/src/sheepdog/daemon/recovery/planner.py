@@ -65,9 +65,9 @@ class Planner:
     async def prepare(self, cause: Cause) -> bool:
         """Marks stale the shards that belong elsewhere, and lists the missing ones. False means retry."""
         state, shared, causes, run, missing = self._state, self._shared, self._causes, self._run, self._missing
-        epoch, marker = state.epoch, self._marker
+        epoch, marker = state.epoch, None if state.lacks_disks else self._marker
         if marker is None:
-            missing.todo, missing.in_vain, run.total = {}, {}, 0
+            missing.todo, missing.in_vain, run.total, run.held, self._cramped = {}, {}, 0, False, []
             run.phase = RECOVERING
             return True
         head_start = partial(
@@ -116,6 +116,8 @@ class Planner:
 
     async def check_store(self, lifted: bool) -> None:
         """Ends a standby that is due, and then runs ``StaleMarker.check``."""
+        if self._state.lacks_disks:
+            return
         if self._catch_up is not None:
             await self._catch_up.finish()
         if self._marker is not None:
@@ -136,7 +138,7 @@ class Planner:
         A copy-on-write shares the blocks of its source, on the disk where that was at the time.
         """
         self.stranded = set()
-        if self._marker is None or not self._state.ring.classes:
+        if self._marker is None or self._state.lacks_disks or not self._state.ring.classes:
             return False
         self.stranded = await self._executor.run(lambda: set(self._store().misplaced()))
         new = set() if self._state.conversion_postponed else self.stranded - self._relocated

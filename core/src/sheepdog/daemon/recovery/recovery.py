@@ -239,6 +239,7 @@ class Recovery:
         self.throttle, self.set_throttle, self.hurried = pace.throttle, pace.set_throttle, pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
+        self.disks_given_up = saved.disks_given_up
         self.maintenance_changed, self.completed = fetch_loop.maintenance_changed, completion.completed
         self.run = self._runner.run
 
@@ -279,7 +280,7 @@ class Recovery:
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """Starts a recovery because the volume's replica count has changed."""
-        if after < before and self._marker is not None and self._record is not None:
+        if after < before and self._marker is not None and self._record is not None and not self._state.lacks_disks:
             self._marker.add((vid, after))
             self._record.copies_lowered()
             self._saved.save_soon()
@@ -291,7 +292,7 @@ class Recovery:
         self._run.deleted_meanwhile = self._run.active
         if not self._run.active and any(self._references.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
             self.membership_changed(self._state.ring, False)
-        if self.sweeper is not None:
+        if self.sweeper is not None and not self._state.lacks_disks:
             self.sweeper.soon()
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
@@ -300,6 +301,16 @@ class Recovery:
         if not self._saved.started:
             self._saved.start()
         self.shared.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
+        if not state.lacks_disks:
+            self._check_store(old_ring, lifted)
+        self._causes.add(old_ring, lifted)
+        self.shared.recovery_begins(old_ring, is_new_epoch=not self.lacking and lifted)
+        self._deferral.members_changed(old_ring)
+        self._run.begin()
+        self._causes.wake()
+
+    def _check_store(self, old_ring: Ring, lifted: bool) -> None:
+        state = self._state
         if self._catch_up is not None and self._marker is not None and self._record is not None:
             self._catch_up.recall()
             is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
@@ -311,12 +322,8 @@ class Recovery:
             self._marker.add(lifted=lifted)
             if self._marker.blocks:
                 self._spawn(self._runner.open_gate, self._marker)
-        self._causes.add(old_ring, lifted)
         self._returning.served()
-        self.shared.recovery_begins(old_ring, is_new_epoch=not self.lacking and lifted)
-        self._deferral.members_changed(old_ring)
-        self._run.begin()
-        self._causes.wake()
+        self.shared.divergent.pinned = frozenset()
 
     def resumed(self) -> None:
         """The cluster continues in its epoch after a clean shutdown, so there is nothing to recover."""
@@ -390,6 +397,24 @@ class Recovery:
         self._completion.purge_soon(True)
 
     # ---- disks
+
+    def store_replaced(self) -> None:
+        """Forgets what it knows about the store, on a node that lacks its disks. The saved progress still holds.
+
+        The marks stay until the node serves again, because its disks may have writes that no other node has.
+        """
+        shared = self.shared
+        shared.divergent.pin([*shared.notes.recall(), *shared.divergent.recent()])
+        shared.generation += 1
+        self.stale.renew()
+        if self._marker is not None:
+            self._marker.clear()
+        self._returning.fresh = False
+
+    def disks_returned(self) -> None:
+        """Prepares for the join with the disks, which is like the first one of a process."""
+        self._saved.started = False
+        self._causes.doubts += 1
 
     def drained_disk(self, path: str) -> None:
         """See ``interfaces.Recovery``."""

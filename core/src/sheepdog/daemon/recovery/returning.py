@@ -55,10 +55,13 @@ class Returning:
         self.fresh = False
         """No live shard is left that an earlier process or membership may have left outdated or divergent."""
         self._all_stale = False
+        self.lossy_before: int | None = None
+        """``Progress.lossy`` before a whole disk was given up in this absence, which does not affect the others."""
 
     def served(self) -> None:
         """Records that the node is a member again, so that its shards may change."""
         self.fresh = self._all_stale = False
+        self.lossy_before = None
 
     async def retire_all(self, epoch: int) -> None:
         self._all_stale = True
@@ -72,7 +75,10 @@ class Returning:
         # A node that does not flush its writes may have lost any of them.
         is_sound = self._marker and state.thin and self._writer.shards.durable and not (self._all_stale or had_standby)
         if self._ask and is_sound:
-            missed = await changed_in_absence(self._ask, shared, state.me, members, last=epoch, joined=joined)
+            lossy = shared.notes.progress.lossy if self.lossy_before is None else self.lossy_before
+            missed = await changed_in_absence(
+                self._ask, shared, state.me, members, last=epoch, joined=joined, lossy=lossy
+            )
         if missed is None:
             await self.retire_all(epoch)
             return
@@ -96,7 +102,7 @@ class Returning:
     async def note_retired(self, epoch: int) -> None:
         noted = self._shared.notes.progress
         is_new = noted.retired != epoch or noted.lowered or noted.standby
-        if self.fresh and noted.ctime == self._state.ctime and is_new:
+        if self.fresh and noted.ctime == self._state.ctime and is_new and not self._state.lacks_disks:
             noted.retired, noted.lowered = epoch, []
             await self._executor.run(self._shared.notes.save)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from sheepdog.contracts.services import Executor
@@ -52,6 +52,8 @@ class SavedProgress:
             self.record_disks()
             return
         shared.progress = noted
+        if state.lacks_disks:
+            return  # the rest is for the time when they are back
         if noted.retired and not self._returning.fresh and self._marker is not None:
             # The earlier process may have ended before it checked the store against some epochs.
             self._marker.missed(noted.unchecked(state.epoch))
@@ -87,6 +89,8 @@ class SavedProgress:
 
         :param drained: a disk that had no shard when it was removed.
         """
+        if self._state.lacks_disks:
+            return
         progress, disks = self._shared.progress, self._disks()
         gone = sorted(set(progress.disks).difference(disks, [drained]))
         if gone:
@@ -98,6 +102,18 @@ class SavedProgress:
 
     async def data_lost(self, epoch: int) -> None:
         """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
+        self._returning.lossy_before = None
+        await self._lost(epoch)
+
+    async def disks_given_up(self, epoch: int, paths: Collection[str]) -> None:
+        """As ``data_lost``, on a node that lacks its disks, for those that it will do without."""
+        progress, returning = self._shared.notes.progress, self._returning
+        if returning.lossy_before is None:
+            returning.lossy_before = progress.lossy
+        progress.disks = [path for path in progress.disks if path not in paths]
+        await self._lost(epoch)
+
+    async def _lost(self, epoch: int) -> None:
         notes = self._shared.notes
         if notes.progress.ctime != self._state.ctime:
             self._returning.fresh = True

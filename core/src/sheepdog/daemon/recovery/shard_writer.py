@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections import deque
 from collections.abc import Callable
@@ -21,6 +22,8 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import RequestError, ShardCorrupt, StoreDeviceError
 from sheepdog.wire.results import Result
+
+RETRY_WITHOUT_DISKS_S = 0.5
 
 
 class PieceWriter:
@@ -215,12 +218,12 @@ class ShardWriter:
             raise RequestError(f"the batch of oid={keys[0].oid:016x} cannot be changed", result=result)
 
     async def disk_failed(self, error: StoreDeviceError) -> None:
-        """Removes the disk from the store. If it was the last one, the node stops, and this call never returns."""
+        """Removes the disk from the store. If the node stops because of that, this call never returns."""
         shards = self.shards
         with self._batcher:
             left = shards.disk_failed(error)
         if not left:
-            await anyio.sleep_forever()
+            await anyio.sleep(RETRY_WITHOUT_DISKS_S if self._state.lacks_disks else math.inf)
 
     @property
     def shards(self) -> Shards:

@@ -78,8 +78,11 @@ class StaleIndex:
     def _all(self) -> dict[ShardKey, set[int]]:
         if self._epochs is None:
             found: dict[ShardKey, set[int]] = {}
+            lock = self._lock
             for key, epoch in self._store().stale_keys():
                 found.setdefault(key, set()).add(epoch)
+            if lock is not self._lock:
+                return found  # of a store that has been replaced
             self._epochs = found
         return self._epochs
 
@@ -136,6 +139,11 @@ class StaleIndex:
                 self.edition += 1
             self._store().drop_many_stale(gone)
             return len(gone)
+
+    def renew(self) -> None:
+        """As ``forget``, for another store. A thread may hang in the former one, and hold the locks for ever."""
+        self._lock, self._moving = threading.Lock(), threading.Lock()
+        self.forget()
 
     def forget(self) -> None:
         """Drops the index after a change of disks. The next lookup scans the store."""

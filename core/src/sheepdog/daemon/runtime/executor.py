@@ -57,7 +57,8 @@ class ThreadExecutor:
         self._lock = threading.Lock()  # of these two
         self._finished: deque[tuple[Finished, Exception | None, Any]] = deque()  # Any: results pass through unseen
         self._threads: list[threading.Thread] = []
-        self._began: dict[int, float] = {}  # by thread: when it took up what it works on
+        self._running: dict[int, tuple[float, Work, Finished]] = {}  # by thread, with the time when it began
+        self._abandoned: list[threading.Thread] = []
         self._outstanding = 0  # submitted, not yet delivered; touched on the loop only
         self._woken = False
         self._wake: Callable[[], object] | None = None
@@ -120,18 +121,60 @@ class ThreadExecutor:
 
     def working_s(self) -> float:
         """For how long the oldest piece of work has been on its thread or in the ring; 0 while all are idle."""
-        began = list(self._began.values()) + ([] if self.ring is None else self.ring.oldest_start_s())
+        began = [one[0] for one in list(self._running.values())]
+        began += [] if self.ring is None else self.ring.oldest_start_s()
         return SystemClock.monotonic() - min(began) if began else 0.0
+
+    def stalled_s(self) -> float:
+        """For how long work has been waiting while no thread has taken any up."""
+        if not self._work:
+            return 0.0
+        began = [one[0] for one in list(self._running.values())]
+        return SystemClock.monotonic() - max(began) if began and len(began) == len(self._threads) else 0.0
 
     async def run(self, work: Callable[[], T]) -> T:
         """The result of ``work()``, run on a worker thread. Cancelled, the work still ends, its result is dropped."""
         result: T = await completed(partial(self.submit, work))
         return result
 
+    def abandon(self, error: Exception, spared: Callable[[Work], bool]) -> None:
+        """Ends the running work with ``error``, because it may hang for ever. Other threads take over what waits.
+
+        The abandoned threads end when their work does, and its outcome is dropped.
+
+        :param spared: whether a piece of work does not depend on what hangs.
+        """
+        for thread in list(self._threads):
+            assert thread.ident is not None, "the thread has been started"
+            running = self._running.get(thread.ident)
+            if running is None or spared(running[1]):
+                continue
+            # The side that removes the entry reports the end. The thread may have taken up other work meanwhile.
+            if (running := self._running.pop(thread.ident, None)) is not None:
+                self._finished.append((running[2], error, None))
+                self._threads.remove(thread)
+                self._abandoned.append(thread)
+        for _ in range(min(self.max_workers, self._outstanding) - len(self._threads)):
+            self._start_thread()
+        if self.ring is not None:
+            self.ring.abandon()
+        self._wake_loop()
+
+    @property
+    def has_abandoned(self) -> bool:
+        """Whether abandoned work is still running."""
+        self._abandoned = [thread for thread in self._abandoned if thread.is_alive()]
+        return bool(self._abandoned)
+
     def _start_thread(self) -> None:
         thread = threading.Thread(target=self._run_worker, name=f"sheepdog-worker-{next(_numbers)}", daemon=True)
-        self._threads.append(thread)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError:  # the process may have no more threads
+            if not self._threads:
+                raise
+        else:
+            self._threads.append(thread)
 
     def _put(self, item: tuple[Work, Finished] | None) -> None:
         with self._lock:
@@ -152,23 +195,25 @@ class ThreadExecutor:
         sleep = threading.Lock()
         sleep.acquire()
         finished = self._finished
-        began, me, now = self._began, threading.get_ident(), SystemClock.monotonic
+        running, me, now = self._running, threading.get_ident(), SystemClock.monotonic
         while (item := self._take(sleep)) is not None:
             work, done = item
-            began[me] = now()
+            running[me] = now(), work, done
+            outcome: tuple[Finished, Exception | None, Any]  # Any: as in ``Work``
             try:
-                result = work()
+                outcome = done, None, work()
             except Exception as error:
-                finished.append((done, error, None))
+                outcome = done, error, None
             except BaseException as error:
                 failed = SheepdogError(f"work ended by {type(error).__name__}: {error}")
                 failed.__cause__ = error
-                finished.append((done, failed, None))
-            else:
-                finished.append((done, None, result))
-                del result
-            del began[me]
-            del item, work, done  # an idle thread keeps no buffer alive
+                outcome = done, failed, None
+            try:
+                del running[me]
+            except KeyError:
+                return  # abandoned
+            finished.append(outcome)
+            del item, work, done, outcome  # an idle thread keeps no buffer alive
             # Without a lock: the loop clears the flag before it looks, so what was appended while the flag was set is
             # always seen; at worst two workers wake it for one batch.
             if not self._woken:

@@ -10,6 +10,7 @@ Durable writes stay on worker threads. The kernel hands them to a thread of its 
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import logging
 from collections.abc import Callable
@@ -38,6 +39,7 @@ class Ring:
         self._tags = itertools.count()
         self.in_flight: dict[int, tuple[float, Callable[[int], None], memoryview]] = {}
         """Start time, callback and buffer of each transfer, the oldest first."""
+        self._given_up: dict[int, memoryview] = {}
         loop.add_reader(self._fd, self._deliver)
 
     def start_read(self, fd: int, buffer: memoryview, offset: int, done: Callable[[int], None]) -> bool:
@@ -46,7 +48,11 @@ class Ring:
         ``done`` is called later with the number of bytes, or with the negated ``errno``.
         """
         tag = next(self._tags)
-        if len(self.in_flight) >= ENTRIES or not self._start_read(self._ring, fd, buffer, offset, tag):
+        if (
+            self._given_up
+            or len(self.in_flight) >= ENTRIES
+            or not self._start_read(self._ring, fd, buffer, offset, tag)
+        ):
             return False
         self.in_flight[tag] = SystemClock.monotonic(), done, buffer
         return True
@@ -55,19 +61,30 @@ class Ring:
         """When the oldest transfer began, if there is one."""
         return [transfer[0] for transfer in itertools.islice(self.in_flight.values(), 1)]
 
+    def abandon(self) -> None:
+        """Ends the transfers in flight with EIO. Their buffers are kept until the kernel has finished with them."""
+        transfers, self.in_flight = self.in_flight, {}
+        for tag, (_, done, buffer) in transfers.items():
+            self._given_up[tag] = buffer
+            done(-errno.EIO)
+
     def close(self) -> None:
         """No callback follows. Buffers that the kernel may still use are never freed."""
         self._loop.remove_reader(self._fd)
         _abandoned.extend(buffer for _, _, buffer in self.in_flight.values())
+        _abandoned.extend(self._given_up.values())
         self.in_flight.clear()
         self._ring = None
 
     def _deliver(self) -> None:
         # Transfers that the callbacks start wait for the next turn of the loop, so that sockets get theirs.
-        for _ in range(len(self.in_flight)):
+        for _ in range(len(self.in_flight) + len(self._given_up)):
             if (completion := self._reap(self._ring)) is None:
                 break
             tag, result = completion
+            if tag in self._given_up:
+                del self._given_up[tag]
+                continue
             try:
                 self.in_flight.pop(tag)[1](result)
             except Exception:

@@ -55,7 +55,7 @@ class DamageWatch:
         self._wake = anyio.Event()
         self._changing = anyio.Lock()
         self._to_recover = False
-        self._has_served = False
+        self._served: Integrity | None = None  # that of the store with which the node has served
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
         self._pause_s = POLL_S
@@ -66,7 +66,7 @@ class DamageWatch:
 
     @property
     def _integrity(self) -> Integrity | None:
-        return None if self._shards is None else self._shards.store.integrity
+        return None if self._shards is None or self._state.lacks_disks else self._shards.store.integrity
 
     @property
     def is_unassessed(self) -> bool:
@@ -135,9 +135,10 @@ class DamageWatch:
             if self._to_recover:
                 self._to_recover = False
                 self._recovery.lost_disk()
-            if integrity is not None and not self._has_served:  # an outdated node has marked its shards stale by now
+            # An outdated node has marked its shards stale by now.
+            if integrity is not None and integrity is not self._served:
                 await self._executor.run(integrity.clear_outdated)
-                self._has_served = True
+                self._served = integrity
 
     # ---- releasing the damaged files
 

@@ -314,7 +314,8 @@ class Scrubber:
     # ---- a pass
 
     def _waits(self) -> bool:
-        return self._state.status is not ClusterStatus.OK or self._recovery.status().in_recovery
+        state = self._state
+        return state.status is not ClusterStatus.OK or state.lacks_disks or self._recovery.status().in_recovery
 
     async def _pass(self) -> None:
         assert self._shards is not None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
@@ -17,6 +18,7 @@ from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.absent_store import StoreAbsent
 from sheepdog.daemon.storage.disk_classes import class_of_disk, record_class
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
@@ -29,6 +31,7 @@ from sheepdog.errors import (
     StoreDeviceError,
     StoreError,
 )
+from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import VnodeMode
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_MISSING, PACKS_STORE
@@ -41,6 +44,19 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 REPAIR_S = 0.1  # between attempts while a disk waits for its repair
 MakeStore = Callable[[str], LocalStore]
+
+
+class Manager(Protocol):
+    """Keeps a node running without its disks (``daemon.disk_manager``)."""
+
+    def failed(self, paths: Collection[str], why: str) -> bool:
+        """Sets all disks aside because these have failed. Returns False if the node cannot run without its disks."""
+
+    async def plug(self, path: str, disk_class: str | None) -> None:
+        """As ``Backend.plug``, on a node that lacks its disks."""
+
+    async def unplug(self, path: str) -> bool:
+        """As ``Backend.unplug``, for the last disk or on a node that lacks its disks. Returns as ``failed``."""
 
 
 class LocalBackend:
@@ -65,6 +81,8 @@ class LocalBackend:
         disks_changed: Callable[[], None],
         named_classes: Sequence[tuple[str, str]] = (),
         open_packs: Callable[[ObjectStore, bool], ObjectStore] | None = None,
+        store_executor: Executor | None = None,
+        outlives_disks: bool = False,
     ) -> None:
         """
         :param make_store: opens a store plugin by name on this sheep's disks.
@@ -78,11 +96,13 @@ class LocalBackend:
         """
         self.storedir = storedir
         self.executor = executor
+        self.store_executor = store_executor or executor
+        self.outlives_disks = outlives_disks
+        self.manager: Manager | None = None
+        """Is set later on a node that outlives its disks."""
         self.stats = stats
         self.store_names = tuple(store_names)
-        self.store = store
         self.store_name = store_name
-        self._paths: list[str] = [] if store is None else list(store.weights())
         self.failed: dict[str, str] = {}  # disks that were taken out since the start, and why
         self.has_lost_all_disks = False
         self._draining: str | None = None  # the disk that gets no new shard
@@ -97,9 +117,17 @@ class LocalBackend:
         self._named_classes = named_classes
         self._open_packs = open_packs
         self._switching = anyio.Lock()  # a format and a conversion both change the engine
+        self.take(store)
+
+    def take(self, store: LocalStore | None) -> None:
+        """Uses this open store from now on. With an absent one, the node has none, like a gateway."""
+        self.store = None if store is None or store.is_absent else store
+        self._paths: list[str] = [] if store is None else list(store.weights())
         if store is not None:
-            store.follow(state, state.disks_for)
-        self._set_classes({path: class_of_disk(path, named_classes) for path in self._paths})
+            store.follow(self._state, self._state.disks_for)
+        if self.store is not None and self._draining in self._paths:
+            self.store.drain_disk(self._draining)
+        self._set_classes({path: class_of_disk(path, self._named_classes) for path in self._paths})
 
     def _set_classes(self, classes: Mapping[str, str]) -> None:
         """Publishes the engine's abilities. Without ``DiskPlacement``, all disks must have one class."""
@@ -164,7 +192,7 @@ class LocalBackend:
 
     async def convert(self) -> None:
         """See ``interfaces.Backend``."""
-        if self._open_packs is None:
+        if self._open_packs is None or self.store is None:
             return
         async with self._switching:
             store, shards = self._own_store(), self.shards
@@ -192,9 +220,10 @@ class LocalBackend:
         while True:
             store = self._own_store()
             try:
-                return await self.executor.run(partial(work, store))
+                return await self.store_executor.run(partial(work, store))
             except StoreDeviceError as error:
                 if not self.device_failed(error):
+                    await checkpoint()  # a join that is being prepared starts again
                     raise
             except StoreDamaged:
                 assert self.shards is not None, "whoever has a store has shards"
@@ -208,14 +237,18 @@ class LocalBackend:
     def device_failed(self, error: StoreDeviceError) -> bool:
         """Removes a disk that has failed, and returns whether another one is left.
 
-        Without any disk, the node leaves the cluster. Called on the event loop.
+        Without any disk, the node stops. With a ``manager``, it stops using all its disks instead, and runs on. Called
+        on the event loop.
         """
         store = self.store
-        assert store is not None, "a gateway has no disks"
+        if store is None or isinstance(error, StoreAbsent):
+            return store is not None
         path = error.path
         if path is not None and path not in self._paths:
             return bool(self._paths)  # taken out by an earlier error
         logger.error("disk %s failed: %s", path or "(unknown)", str(error).removeprefix(f"disk {path} failed: "))
+        if self.manager is not None and self.manager.failed([path] if path else self._paths, str(error)):
+            return False
         if path is not None and len(self._paths) > 1:
             try:
                 store.remove_disk(path)
@@ -244,7 +277,10 @@ class LocalBackend:
 
     async def plug(self, path: str, disk_class: str | None = None) -> None:
         """See ``interfaces.Backend``."""
-        store = self._own_store()
+        if self.manager is not None and self._state.lacks_disks:
+            await self.manager.plug(_without_slashes(path), disk_class)
+            return
+        store = self._serving_store()
         if self._state.mode is VnodeMode.DISK and len(self._paths) >= NODE_DISKS_MAX:
             raise StoreError(f"a sheep announces at most {NODE_DISKS_MAX} disks, and has that many")
 
@@ -260,7 +296,7 @@ class LocalBackend:
                 unrecorded.append(error)  # the disk stays, because other threads may have put shards on it
             return class_of_disk(_without_slashes(path), self._named_classes)
 
-        found = await self.executor.run(add)
+        found = await self.store_executor.run(add)
         self._paths.append(_without_slashes(path))
         self._set_classes({**self._classes, _without_slashes(path): found})
         self.failed.pop(_without_slashes(path), None)
@@ -270,20 +306,23 @@ class LocalBackend:
             raise StoreError(f"{unrecorded[0]}; the disk is in use without that class") from unrecorded[0]
 
     async def unplug(self, path: str) -> None:
-        """Stops using the disk. If it is the last one, the node leaves the cluster.
+        """Stops using the disk. If it is the last one, the node stops, unless it has a ``manager``.
 
         A disk that has failed is no longer reported afterwards.
 
         :raises StoreError: nothing changed.
         """
-        store = self._own_store()
         path = _without_slashes(path)
+        is_for_manager = self._state.lacks_disks or self._paths == [path]
+        if is_for_manager and self.manager is not None and await self.manager.unplug(path):
+            return
+        store = self._serving_store()
         if self._paths == [path]:
             self._lifecycle.stop(0, "no disks available, going down")
             return
         if self.failed.pop(path, None) is None:
-            is_drained = path == self._draining and not await self.executor.run(partial(store.uses_disk, path))
-            await self.executor.run(lambda: store.remove_disk(path))
+            is_drained = path == self._draining and not await self.store_executor.run(partial(store.uses_disk, path))
+            await self.store_executor.run(lambda: store.remove_disk(path))
             if path in self._paths:
                 self._paths.remove(path)
             if is_drained:
@@ -298,7 +337,7 @@ class LocalBackend:
         store, shards = self._own_store(), self.shards
         assert shards is not None, "whoever has a store has shards"
         self._draining = None
-        await self.executor.run(partial(store.drain_disk, path))
+        await self.store_executor.run(partial(store.drain_disk, path))
         # A change in flight may still put a shard on that disk, and has to end before recovery lists the shards.
         ended = anyio.Event()
         shards.run_each(shards.changing(), _nothing, lambda *_: ended.set())
@@ -306,9 +345,15 @@ class LocalBackend:
         self._draining = path
         self.recovery.disks_changed()
 
+    def _serving_store(self) -> LocalStore:
+        """Recovery must follow a change of the disks in use. Only a node with a manager is asked while it waits."""
+        if self.outlives_disks and self._state.status is not ClusterStatus.OK:
+            raise StoreError("the node does not serve at the moment; see 'dog cluster health', and try again")
+        return self._own_store()
+
     def _own_store(self) -> LocalStore:
         if self.store is None:
-            raise StoreError("a gateway has no disks")
+            raise StoreAbsent if self._state.lacks_disks else StoreError("a gateway has no disks")
         return self.store
 
 

@@ -27,12 +27,19 @@ def class_of_disk(path: str, named: Iterable[tuple[str, str]]) -> str:
     around = {top: name for top, name in named if f"{path}/".startswith(f"{top.rstrip('/')}/")}
     if around:
         return around[max(around, key=len)]
-    with suppress(OSError, InvalidParameters):
-        return class_name(os.getxattr(path, ATTRIBUTE).decode(errors="replace"))
+    if (recorded := recorded_class(path)) is not None:
+        return recorded
     try:
         return device_kind(DEVICES / _device_number(path))
     except OSError:
         return ""  # no block device, as with tmpfs, ZFS or a network file system
+
+
+def recorded_class(path: str) -> str | None:
+    """What ``record_class`` has recorded."""
+    with suppress(OSError, InvalidParameters):
+        return class_name(os.getxattr(path, ATTRIBUTE).decode(errors="replace"))
+    return None
 
 
 def record_class(path: str, name: str | None) -> None:

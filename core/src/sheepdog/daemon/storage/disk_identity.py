@@ -6,20 +6,26 @@ ahead, and anything else means that the disk or the base directory was put back 
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
 import threading
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
+from typing import TypeVar
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, Identity, is_unmounted
+from sheepdog.daemon.storage.disk_checks import Attempt
 from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point
-from sheepdog.daemon.storage.disk_survey import DROP_FILE, Survey, new_disk
+from sheepdog.daemon.storage.disk_survey import DROP_FILE, Survey, new_disk, outlives_disks
 from sheepdog.daemon.storage.disk_users import node_using
 from sheepdog.daemon.storage.identity_files import (
     UNPLUGGED,
+    DiskRecord,
     HostFile,
     host_file_path,
     pack_identity,
@@ -35,6 +41,9 @@ from sheepdog.toolkit.textfiles import write_text
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+AWAY_POLL_S = 0.1
 PEERS_MAX = 8  # members that this node notifies when it refuses to start
 SEEN_MAX = 64  # members that the cluster driver may ask when this sheep has lost its base directory
 
@@ -50,12 +59,16 @@ class FileIdentity(Identity):
     def __init__(self, config: SheepConfig, storedir: StoreDirectory, found: Survey) -> None:
         super().__init__()
         self.record, self.accepted = found.host, found.accepted
-        self.disks_moved, self.disk_lost, self.disk_outdated = found.disks_moved, found.disk_lost, found.disk_outdated
+        self.away = bool(found.awaited) or not (found.paths or config.gateway)
+        """The node runs without its disks, so none may be touched."""
+        if not self.away:
+            self.disks_moved, self.disk_lost = found.disks_moved, found.disk_lost
+            self.disk_outdated = found.disk_outdated
         self.base = config.base
         self.mount = mount_point(config.base)
         self._config = config
         self._storedir = storedir
-        self._disks = dict(found.disks)
+        self._disks = dict(found.known if self.away else found.disks)
         self._real_paths = {path: os.path.realpath(path) for path in found.paths}
         self._base_status = os.stat(config.base)
         self._host_file = read_host_file(config)
@@ -67,11 +80,52 @@ class FileIdentity(Identity):
 
     def paths(self) -> tuple[str, ...]:
         """The disks in use. Takes no lock, which a thread may hold while it waits for a disk that hangs."""
-        return tuple(path for path, disk in self._disks.copy().items() if not disk.out)
+        return () if self.away else tuple(path for path, disk in self.disks().items() if not disk.out)
+
+    def disks(self) -> dict[str, DiskRecord]:
+        """The records of all disks that the host knows."""
+        return self._disks.copy()
+
+    @property
+    def outlives_disks(self) -> bool:
+        """Whether the node can run without its disks now. Before it has served, it has no labels to wait for."""
+        return bool(self.record.ctime) and outlives_disks(self._config, self.disks())
+
+    def change_disks(self, changed: Mapping[str, DiskRecord]) -> None:
+        """Stores these records durably.
+
+        :raises ConfigError: they are not stored.
+        """
+        with self._lock:
+            self._replace_disks(self._disks | dict(changed))
+
+    def use(self, found: Survey) -> None:
+        """Ends ``away``, and stores durably that these are the disks.
+
+        :raises ConfigError: they are not stored.
+        """
+        with self._lock:
+            self._replace_disks(dict(found.disks))
+            self._real_paths = {path: os.path.realpath(path) for path in found.paths}
+            self.away = False
+        self._remove_markers()
+
+    def _replace_disks(self, disks: dict[str, DiskRecord]) -> None:
+        before, self._disks = self._disks, disks
+        try:
+            self._write(self.record)
+        except ConfigError:
+            self._disks = before
+            raise
 
     def save(self, record: HostRecord) -> None:
         with self._lock:
-            if record.generation != self.record.generation:
+            if record.ctime != self.record.ctime:
+                unused = "the cluster was formatted without it" if self.away else ""
+                self._disks = {
+                    path: replace(disk, out=disk.out or unused, valid_until=0) for path, disk in self._disks.items()
+                }
+            if record.generation != self.record.generation and not self.away:
                 if not self._labels_ahead:
                     self._advance_labels()
                 self._labels_ahead = True
@@ -81,7 +135,8 @@ class FileIdentity(Identity):
             super().save(record)
             if not self._saved:
                 self._saved = True
-                self._remove_markers()
+                if not self.away:
+                    self._remove_markers()
             self._write_host_file()
 
     def check_erasable(self, path: str) -> None:
@@ -104,7 +159,7 @@ class FileIdentity(Identity):
             disk = self._disks.get(path)
             if disk is not None:
                 plugged = disk.plugged and failure is not None
-                self._disks[path] = replace(disk, plugged=plugged, out=failure or UNPLUGGED)
+                self._disks[path] = replace(disk, plugged=plugged, out=failure or UNPLUGGED, valid_until=0)
                 self._store_disks()
 
     def disks_wiped(self) -> None:
@@ -130,10 +185,11 @@ class FileIdentity(Identity):
         return unmounted or self._config.file is not None
 
     def _store_disks(self) -> None:
-        if not self._saved:
+        if not (self._saved or self.outlives_disks):
             return
         try:
-            self._create_labels(self.record)
+            if not self.away:
+                self._create_labels(self.record)
             self._write(self.record)
         except ConfigError as error:
             logger.error("the list of disks is not stored yet: %s", error)  # the next save stores it
@@ -143,8 +199,23 @@ class FileIdentity(Identity):
             if disk.generation and not disk.out:
                 # A disk that fails here keeps its generation. The store removes it when it meets the failure.
                 with suppress(OSError):
-                    if advance_label(path, Label(disk.id, disk.generation)):
+                    if self._on_disk(partial(advance_label, path, Label(disk.id, disk.generation))):
                         self._disks[path] = replace(disk, generation=disk.generation + 1)
+
+    def _on_disk(self, work: Callable[[], T]) -> T:
+        """The result of ``work()``. A disk that hangs must not keep the node from storing its record for ever.
+
+        :raises OSError: as ``work``, or the node has stopped using its disks.
+        """
+        if not self.outlives_disks:
+            return work()
+        results: list[T] = []
+        attempt = None if self.away else Attempt(lambda: results.append(work()))
+        while attempt is not None and not attempt.ended.wait(AWAY_POLL_S) and not self.away:
+            pass
+        if not results:
+            raise (attempt and attempt.error) or OSError(errno.EIO, "the node runs without its disks")
+        return results[0]
 
     def _create_labels(self, record: HostRecord) -> None:
         new = [path for path, disk in self._disks.items() if not disk.generation and not disk.out]
@@ -153,7 +224,7 @@ class FileIdentity(Identity):
             self._write(replace(record, generation=self.record.generation))
         for path in new:
             try:
-                create_label(path, Label(self._disks[path].id, 1))
+                self._on_disk(partial(create_label, path, Label(self._disks[path].id, 1)))
                 self._disks[path] = replace(self._disks[path], generation=1)
             except OSError as error:
                 logger.debug("the disk %s cannot be labelled yet: %s", path, error.strerror)

@@ -2,27 +2,32 @@
 
 A disk is recognised by its label and not by its path, so the disks of one host may change places. If a disk that was in
 use is missing, outdated or foreign, the sheep does not start: the usual cause is a missing mount or a mistake, and
-nothing is lost while the sheep stays down. The operator overrides this with a marker file, which works with every
-service manager and counts for one start only. docs/disks.md lists all cases.
+nothing is lost while the sheep stays down. A sheep that ``outlives_disks`` starts, and waits for that disk without
+using any. The operator overrides this with a marker file, which works with every service manager and counts for one
+start only. docs/disks.md lists all cases.
 """
 
 from __future__ import annotations
 
 import os
 import uuid
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, is_unmounted
+from sheepdog.daemon.storage.disk_checks import DiskChecks
 from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, read_label, some_files
 from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord, read_host_file, read_identity
 from sheepdog.daemon.storage.storedir import NO_DISK, StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
+from sheepdog.toolkit.state_files import COPIES
 
 DROP_FILE = "sheepdog-drop-disks"  # in the base directory: start without the disks that would be refused
+ANSWER_S = 4.0  # for a disk at the start; a slower one is used as soon as it answers
 
 
 class DirectoryRefused(ConfigError):
@@ -35,12 +40,16 @@ class Survey:
 
     :param disks: all disks that the host knows, by path, also those that are not used.
     :param failed: the disks that are not used although the operator expects them to be, and why.
+    :param awaited: the disks that were in use and cannot be used now, and why. They keep their records.
+    :param known: the records as they are stored.
     """
 
     host: HostRecord
     accepted: bool = False
     disks: dict[str, DiskRecord] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
+    awaited: dict[str, str] = field(default_factory=dict)
+    known: dict[str, DiskRecord] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     disks_moved: bool = False
     disk_lost: bool = False
@@ -49,7 +58,7 @@ class Survey:
     @property
     def paths(self) -> tuple[str, ...]:
         """The disks to use."""
-        return tuple(path for path, disk in self.disks.items() if not disk.out)
+        return tuple(path for path, disk in self.disks.items() if not disk.out and path not in self.awaited)
 
 
 def new_disk(path: str, *, plugged: bool = False) -> DiskRecord:
@@ -57,10 +66,27 @@ def new_disk(path: str, *, plugged: bool = False) -> DiskRecord:
     return DiskRecord(uuid.uuid4().hex, mount=mount_point(os.path.realpath(path)), plugged=plugged)
 
 
-def survey(config: SheepConfig) -> Survey:
+def outlives_disks(config: SheepConfig, known: Collection[str]) -> bool:
+    """Whether the sheep runs on without these disks: it is a thin node with a configuration file and data disks."""
+    has_data_disks = not config.gateway and any(path != os.path.join(config.base, "obj") for path in known)
+    return config.file is not None and has_data_disks and os.path.isdir(os.path.join(config.base, COPIES))
+
+
+def compare(config: SheepConfig, known: dict[str, DiskRecord], troubles: Mapping[str, str]) -> Survey:
+    """As ``survey``, for a running sheep.
+
+    :param troubles: the disks that must not be touched, and why.
+    """
+    found = Survey(HostRecord(), accepted=_has(config.base, ACCEPT_FILE), known=known)
+    _Comparison(config, known, found, troubles).run()
+    return found
+
+
+def survey(config: SheepConfig, *, writes: bool = False) -> Survey:
     """Which directories the sheep may use. Changes nothing, and the directories need not exist.
 
     :param config: with absolute paths.
+    :param writes: a sheep that outlives its disks also tries a write on each.
     :raises ConfigError: the sheep must not start; ``DirectoryRefused`` if a directory is not the right one.
     """
     try:
@@ -72,11 +98,15 @@ def survey(config: SheepConfig) -> Survey:
     stored = read_identity(config.base) if ctime else None
     # A release that does not know the file may have formatted the cluster since it was written.
     host, known = stored if stored is not None and stored[0].ctime == ctime else (HostRecord(), {})
-    found = Survey(host, accepted=_has(config.base, ACCEPT_FILE))
+    found = Survey(host, accepted=_has(config.base, ACCEPT_FILE), known=known)
     if config.gateway:
         found.disks = {path: replace(disk, out=disk.out or "the sheep was a gateway") for path, disk in known.items()}
     elif known:
-        _Comparison(config, known, found).run()
+        troubles = {}
+        if outlives_disks(config, known):
+            written = {disk.id for disk in known.values() if writes and not disk.out}
+            troubles = DiskChecks().troubles(known, ANSWER_S, written)
+        _Comparison(config, known, found, troubles).run()
     else:
         if not ctime and not found.accepted:
             _refuse_lost_base(config)
@@ -133,7 +163,11 @@ def _note_foreign_files(config: SheepConfig, found: Survey) -> None:
 class _Comparison:
     """Compares the directories with the disks that the base directory knows, and fills in the survey."""
 
-    def __init__(self, config: SheepConfig, known: dict[str, DiskRecord], found: Survey) -> None:
+    def __init__(
+        self, config: SheepConfig, known: dict[str, DiskRecord], found: Survey, troubles: Mapping[str, str]
+    ) -> None:
+        self._troubles = troubles
+        self._outlives = outlives_disks(config, known)
         self._config = config
         self._known = known
         # A disk that has moved can also be on record, as unused, under its former path.
@@ -156,7 +190,7 @@ class _Comparison:
         if self._problems:
             drop = f"to start without the disks that are refused: touch {config.base}/{DROP_FILE}"
             raise DirectoryRefused("\n".join([*self._problems, drop] if found.paths else self._problems))
-        if not found.paths:
+        if not found.paths and not self._outlives:
             lines = [f"{path} is not used: {disk.out}. {_ways_back(path)}" for path, disk in found.disks.items()]
             raise DirectoryRefused("\n".join([*lines, NO_DISK]))
         before = {path: disk.id for path, disk in self._known.items() if not disk.out}
@@ -169,11 +203,15 @@ class _Comparison:
 
     def _examine(self, path: str) -> DiskRecord:
         expected = self._known.get(path)
+        if expected is not None and path in self._troubles:
+            return self._await(path, expected, self._troubles[path])
         try:
             label = read_label(path)
         except OSError as error:
             if is_inaccessible(error) and not (self._drop or (expected is not None and expected.out)):
                 raise DirectoryRefused(str(inaccessible(error, error.filename or path))) from error
+            if expected is not None and self._outlives and not _has(path, ACCEPT_FILE):
+                return self._await(path, expected, f"it cannot be read: {error.strerror}")
             if not _has(path, ACCEPT_FILE):
                 return replace(expected or new_disk(path), out=f"it cannot be read: {error.strerror}")
             label = None
@@ -240,9 +278,19 @@ class _Comparison:
         expected = self._known.get(path)
         if expected is not None and expected.out:
             return expected
+        if expected is not None and self._outlives:
+            return self._await(path, expected, f"it {what}. {advice}" if ACCEPT_FILE in advice else f"it {what}")
         if not self._drop:
             self._problems.append(f"the disk {path} {what}. {advice} {_replace_it(path)}")
         return replace(expected or new_disk(path), out=f"it {what}")
+
+    def _await(self, path: str, expected: DiskRecord, why: str) -> DiskRecord:
+        if expected.out:
+            return expected
+        if self._drop:
+            return replace(expected, out=why)
+        self._found.awaited[path] = why
+        return expected
 
 
 def _is_unmounted(path: str, disk: DiskRecord) -> bool:

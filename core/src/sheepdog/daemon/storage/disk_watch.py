@@ -3,7 +3,9 @@
 Such a disk returns no error. Every access blocks, the worker threads run out, and the node answers no request, while
 its event loop still runs and keeps it a member. So when a job has been on a thread for too long, the watch writes and
 flushes a small file on each disk. If that blocks too, the node leaves the cluster, which continues without it. It joins
-again when the disk responds.
+again when the disk responds. A node that outlives its disks stays, as long as its base directory responds.
+
+The node also leaves while its disks respond and all its worker threads are stuck for another reason.
 
 Idle disks are not probed. If the event loop itself hangs, the cluster driver must remove the silent member.
 """
@@ -13,7 +15,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -30,14 +32,20 @@ CHECKS = 20  # checks within the limit
 
 def probe(directory: str, name: str = PROBE_FILE) -> None:
     """Returns when the disk has responded. Errors are ignored, because other code detects them."""
-    path = os.path.join(directory, name)
     with suppress(OSError):
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o660)
-        try:
-            os.pwrite(fd, b"?", 0)
-            os.fdatasync(fd)
-        finally:
-            os.close(fd)
+        write_probe(directory, name)
+
+
+def write_probe(directory: str, name: str) -> None:
+    """:raises OSError: the disk cannot write and flush a small file."""
+    path = os.path.join(directory, name)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o660)
+    try:
+        os.pwrite(fd, b"?", 0)
+        os.fdatasync(fd)
+    finally:
+        os.close(fd)
+        with suppress(FileNotFoundError):
             os.unlink(path)
 
 
@@ -45,24 +53,35 @@ class DiskWatch:
     """Watches the disks of one node."""
 
     def __init__(
-        self, directories: Callable[[], Sequence[str]], working_s: Callable[[], float], limit_s: float
+        self,
+        directories: Callable[[], Sequence[str]],
+        working_s: Callable[[], float],
+        limit_s: float,
+        stalled_s: Callable[[], float] = float,
     ) -> None:
         """Sets up the watch.
 
         :param directories: returns the directories in use, one on each disk.
         :param working_s: returns for how long the oldest job has been on a worker thread.
         :param limit_s: a disk that does not respond for this long counts as hanging.
+        :param stalled_s: returns for how long all worker threads have been busy with the same jobs while others wait.
         """
+        self._stalled_s = stalled_s
         self._directories = directories
         self._working_s = working_s
         self._limit_s = max(limit_s, LIMIT_S_MIN)
         self._asked: set[str] = set()  # directories whose probe has not returned yet
         self._timed: set[str] = set()  # the same for ``flush_all``
 
-    async def run(self, leave: Callable[[str, Callable[[], Awaitable[None]]], None]) -> None:
+    async def run(
+        self,
+        leave: Callable[[str, Callable[[], Awaitable[None]]], None],
+        do_without: Callable[[Collection[str], str], bool] | None = None,
+    ) -> None:
         """Watches until cancelled.
 
         :param leave: leaves the cluster for that reason, until the awaitable returns.
+        :param do_without: gets the hanging directories and the reason. Returns whether the node has stopped using them.
         """
         while True:
             # A job that begins after this check cannot exceed the threshold before the next one.
@@ -73,12 +92,23 @@ class DiskWatch:
             with anyio.move_on_after(self._limit_s * 3 / 4) as scope:
                 await self.answered()
             if not scope.cancelled_caught:
-                await anyio.sleep(self._limit_s / 2)  # a long job, but no disk hangs
+                if self._stalled_s() > self._limit_s:
+                    leave(f"no worker thread has finished a job for {self._limit_s:.0f} s", self._working_again)
+                    await self._working_again()
+                await anyio.sleep(self._limit_s / 4)  # a long job, but no disk hangs
+                continue
+            if do_without and do_without(set(self._asked), f"it has not answered for {self._limit_s:.0f} s"):
+                self._timed.clear()
+                self._asked = set()  # their probes keep the former set
                 continue
             hanging = ", ".join(sorted(self._asked))
             leave(f"no answer from {hanging} for {self._limit_s:.0f} s", self.answered)
             await self.answered()
             logger.warning("%s responds again", hanging)
+
+    async def _working_again(self) -> None:
+        while self._stalled_s() > self._limit_s:
+            await anyio.sleep(self._limit_s / CHECKS)
 
     def working_s(self) -> float:
         """For how long the oldest job has been on a worker thread."""

@@ -35,6 +35,8 @@ class DiskRecord:
     :param mount: the mount point that the disk was under.
     :param plugged: ``dog node md plug`` added the disk, and the command line does not name it.
     :param out: why the disk is not used any more; empty while it is in use.
+    :param valid_until: if not 0, the node gave up waiting for the disk, whose shards have all writes up to this epoch.
+    :param lacks_log: but some of those writes were only in a log of the base directory, which is gone.
     """
 
     id: str = ""
@@ -42,6 +44,8 @@ class DiskRecord:
     mount: str = "/"
     plugged: bool = False
     out: str = ""
+    valid_until: int = 0
+    lacks_log: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -462,6 +462,9 @@ class Journal:
         file = self._files[self._active]
         return self.failed or not file.room_for(file.size_bytes // 2)
 
+    def _is_closed(self) -> bool:
+        return self.failed
+
     def _clean(self) -> None:
         """The cleaner thread, which empties the full file and then ends."""
         while True:
@@ -486,6 +489,8 @@ class Journal:
                     self._news.notify_all()
                     self._news.wait(RETRY_S)
                 continue
+            if self._is_closed():
+                continue  # it was closed while a disk hung, and the files may belong to a successor by now
             try:
                 self._clear(file)
             except OSError as error:

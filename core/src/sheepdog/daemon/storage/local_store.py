@@ -23,6 +23,7 @@ from sheepdog.contracts.store_interfaces import (
     OrderedCommits,
     SelfChecking,
 )
+from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
 from sheepdog.daemon.storage.write_log import CodedLog
 from sheepdog.errors import StoreError
@@ -152,6 +153,17 @@ class LocalStore(ObjectStore):
         self.converted = True
         if empty and self._own is not None and self.small_writes is not None:
             self.with_undo_log(self.small_writes.files)
+
+    def abandon(self) -> ObjectStore:
+        """Makes all further calls fail, also those of the log. Returns the former engine, which is still open."""
+        engine, self.checksums = self.engine, None
+        self._use(AbsentStore())
+        return engine
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether this is the store of a node that runs without its disks."""
+        return isinstance(self.engine, AbsentStore)
 
     def cover_marks(self, flush_marks: Callable[[], None]) -> bool:
         """See ``ChecksummedStore``. Returns whether a replay of a log restores recovery's marks."""

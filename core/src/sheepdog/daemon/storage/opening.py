@@ -243,6 +243,10 @@ class LocalStores:
         """Opens the engine that takes over from ``former`` when the cluster is formatted as thin, or becomes thin."""
         return self._open_packs(former, replacing=not in_use, converting=in_use)
 
+    def abandon_logs(self) -> list[Journal]:
+        """The logs of a store that was abandoned. The caller closes them, and leaves their files for a replay."""
+        return [log for log in (self._journal, self._small_writes.abandon()) if log is not None]
+
     def finish(self, store: ObjectStore) -> None:
         """Flushes the logs into ``store``, which is the one in use, and closes it. For a clean stop."""
         if self._journal is not None:

@@ -187,7 +187,7 @@ class ShardQueues:
     def failed(self, error: Exception) -> int:
         """Reports an error of the store to the observers, and returns the result code for the request."""
         if isinstance(error, StoreDeviceError):
-            # A retry always helps: without its last disk this node leaves, and other nodes have the data.
+            # A retry always helps: without its last disk this node steps out, and other nodes have the data.
             self.disk_failed(error)
             return Result.NETWORK_ERROR
         if isinstance(error, ShardCorrupt):

@@ -138,6 +138,12 @@ class SmallWriteLog:
                     self._given_up = True
             return self._made
 
+    def abandon(self) -> Journal | None:
+        """Returns the journal, if there is one. None is created any more."""
+        with self._lock:
+            self._given_up = True
+            return self._made
+
     def finish(self) -> None:
         """See ``Journal.finish``."""
         if self._made is not None:

@@ -23,6 +23,7 @@ from typing import Protocol
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import StoreError
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +61,14 @@ class WriteCache:
         """
         self._shards = shards
         self._file = file
+        self._sync_waiters: list[Done] = []  # of the sync that runs
+        self._next_waiters: list[Done] = []
+        self.restart(start, now)
+
+    def restart(self, start: int, now: float) -> None:
+        """Forgets all but the intents on the disk, as a crash does. Other nodes notice that by the verifier."""
         self._now = now  # of the last tick
-        found = file.read_intents()[:INTENTS_BYTES]
+        found = self._file.read_intents()[:INTENTS_BYTES]
         words = [word for (word,) in _WORD.iter_unpack(found[: len(found) - len(found) % _WORD.size])] or [0]
         self._slots = {oid: slot for slot, oid in enumerate(words) if slot and oid}
         self._free = [slot for slot in range(INTENTS_MAX, 0, -1) if slot >= len(words) or not words[slot]]
@@ -79,10 +86,11 @@ class WriteCache:
         self._dirty_since = 0.0
         self._syncing: dict[ShardKey, None] = {}
         self._syncing_bytes = 0
-        self._sync_waiters: list[Done] = []  # of the sync that runs
-        self._next_waiters: list[Done] = []
         self._expired_at = now
-        if self.crashed:
+        waiters, self._sync_waiters, self._next_waiters = self._sync_waiters + self._next_waiters, [], []
+        for done in waiters:
+            done(Result.NETWORK_ERROR, None)
+        if self.crashed and not self._shards.store.is_absent:
             self._sync_page_cache()
 
     def _sync_page_cache(self) -> None:

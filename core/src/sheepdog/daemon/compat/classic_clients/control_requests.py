@@ -71,8 +71,7 @@ def register_classic(
         (Op.EXIST, info.exist),
         (Op.OIDS_EXIST, info.oids_exist),
         (Op.REPAIR_REPLICA, info.repair_replica),
-        (Op.MD_INFO, disks.md_info),
-        (Op.MD_PLUG, disks.md_plug),
-        (Op.MD_UNPLUG, disks.md_unplug),
     ):
         dispatcher.task(opcode, task)
+    for opcode, task in ((Op.MD_INFO, disks.md_info), (Op.MD_PLUG, disks.md_plug), (Op.MD_UNPLUG, disks.md_unplug)):
+        dispatcher.task(opcode, task, force=disks.in_any_status)
