@@ -11,8 +11,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from tests.integration import loop_disk
+from tests.integration.loop_disk import LoopDisk
 
 from sheepdog.client.connection import Connection, open_socket
 from sheepdog.client.management import Client
@@ -27,6 +30,7 @@ from .clock import now, say
 DATA_PORT = 7000
 RAFT_PORT = 7100
 NBD_PORT = 10809
+DISK_BYTES = 8 << 30  # of a sparse file
 COMMAND_S = 120.0
 EXIT_S = 60.0
 WAIT_S = 180.0
@@ -68,14 +72,30 @@ class Hosts:
         self.pids: dict[int, int] = {}
         self.programs: dict[int, Path] = {}  # the directory of sheep and dog, on hosts that run another release
         self.witness: int | None = None  # the host that joins as one
-        self._token = ""
+        self.disks: dict[int, list[LoopDisk]] = {}  # the data disks of the hosts that have any
+        self._mounted = ExitStack()
+        self.token = ""
         self._children: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Hosts:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.kill_all()
+        with self._mounted:
+            for disk in (disk for disks in self.disks.values() for disk in disks):
+                disk.thaw()
+            self.kill_all()
+
+    def new_disk(self, host: int) -> LoopDisk:
+        """A mounted file system, which becomes a data disk when the host is set up. All hosts see each mount."""
+        if (reason := loop_disk.why_not()) is not None:
+            missing_service(reason)
+        if not self.disks:
+            self._mounted.enter_context(loop_disk.shared_mounts(self.base))
+        self._directory(host).mkdir(exist_ok=True)
+        disks = self.disks.setdefault(host, [])
+        disks.append(self._mounted.enter_context(LoopDisk(self._directory(host) / f"disk{len(disks)}", DISK_BYTES)))
+        return disks[-1]
 
     @property
     def with_nbd(self) -> tuple[int, ...]:
@@ -97,17 +117,18 @@ class Hosts:
 
         :param count: of the hosts that take part, if not all do.
         """
-        self._token = re.findall(r"sheep1_\S+", self._set_up(0, "init", "--copies", redundancy, *options))[0]
+        self.token = re.findall(r"sheep1_\S+", self._set_up(0, "init", "--copies", redundancy, *options))[0]
         for host in self.all[1:count]:
             self.join(host)
 
     def join(self, host: int) -> None:
-        self._set_up(host, "join", *["--witness"] * (host == self.witness), self._token)
+        self._set_up(host, "join", *["--witness"] * (host == self.witness), self.token)
 
     def _set_up(self, host: int, *words: str) -> str:
         self._config(host).parent.mkdir(parents=True)
         place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
-        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place)
+        disks = [word for disk in self.disks.get(host, ()) for word in ("--disk", str(disk.place))]
+        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place, *disks)
         self.pids[host] = self.network.pids(host)[0]
         return output
 

@@ -108,6 +108,23 @@ def _kill_everybody(hosts: Hosts, _: Step) -> None:
         hosts.start(host)
 
 
+def _pull_disk(hosts: Hosts, step: Step) -> None:
+    """The disk fails, is then missing, and comes back."""
+    for disk in hosts.disks.get(step.victim, ())[:1]:
+        disk.fail()
+        time.sleep(step.seconds / 2)
+        disk.unmount()
+        time.sleep(step.seconds / 2)
+        disk.mend()
+
+
+def _hang_disk(hosts: Hosts, step: Step) -> None:
+    for disk in hosts.disks.get(step.victim, ())[:1]:
+        disk.freeze()
+        time.sleep(step.seconds)
+        disk.thaw()
+
+
 def _pair(_: Hosts, step: Step) -> tuple[int, ...]:
     return step.victim, step.other
 
@@ -127,6 +144,8 @@ FAULTS: dict[str, Fault] = {
         _drop(lambda step: _both_ways(step.victim, percent=HEAVY_LOSS_PERCENT)), limit_s=HEAVY_LOSS_LIMIT_S
     ),
     "flap": Fault(_flap),
+    "disk": Fault(_pull_disk, lambda *_: ()),
+    "diskhang": Fault(_hang_disk, lambda *_: ()),
     "recovery": Fault(_during_recovery, _pair, failures=2),
     "everybody": Fault(_kill_everybody, lambda hosts, _: hosts.all),
 }

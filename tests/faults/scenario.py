@@ -23,13 +23,19 @@ EXAMPLES_MAX = 3  # of each kind of finding
 TRACEBACK = "Traceback (most recent call last)"
 
 
-def run(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> list[str]:
+def run(
+    base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step], with_disks: Iterable[int]
+) -> list[str]:
     """The findings of one run. The logs and data of the hosts stay in ``base``, with the histories after a finding.
 
     With two replicas on three hosts, the last host is a witness.
+
+    :param with_disks: the hosts that have a data disk.
     """
     with empty_hosts(host_count, base) as hosts:
         hosts.witness = 2 if (host_count, redundancy) == (3, "2") else None
+        for host in set(with_disks) - {hosts.witness}:
+            hosts.new_disk(host)
         hosts.set_up(redundancy)
         return _Scenario(hosts, redundancy, seed).run(steps)
 
@@ -80,7 +86,7 @@ class _Scenario:
         """Whether the cluster got healthy again after the fault."""
         fault = FAULTS[step.name]
         affected = fault.affected(self._hosts, step)
-        name = f"{step.name} of host {' and '.join(map(str, affected))}"
+        name = f"{step.name} of host {' and '.join(map(str, affected or [step.victim]))}"
         say(f"{name} for {step.seconds:.0f} s; host {self._hosts.leader()} is the Raft leader")
         start = now()
         fault.inject(self._hosts, step)

@@ -29,6 +29,7 @@ SHORT_STEPS = (
     Step("term", 1, 2, 2.0),
     Step("dataport", 2, 0, 12.0),
     Step("stop", 1, 0, 12.0),
+    Step("disk", 1, 0, 12.0),
     Step("partial", 0, 2, 12.0),
     Step("everybody", 0, 1, 0.0),
 )
@@ -36,11 +37,13 @@ SHORT_STEPS = (
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def ride_out(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> None:
+def ride_out(
+    base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step], with_disks: Iterable[int]
+) -> None:
     if (reason := network.why_not_drop()) is not None:
         missing_service(reason)
     say(f"seed {seed}, {host_count} hosts, redundancy {redundancy}, logs in {base}")
-    findings = scenario.run(base, host_count, redundancy, seed, steps)
+    findings = scenario.run(base, host_count, redundancy, seed, steps, with_disks)
     if findings:
         summary = f"{len(findings)} findings with seed {seed}. The logs and histories are in {base}."
         pytest.fail("\n\n".join([summary, *findings]), pytrace=False)
@@ -49,7 +52,7 @@ def ride_out(base: Path, host_count: int, redundancy: str, seed: int, steps: Ite
 @pytest.mark.timeout(900)
 def test_short_run(tmp_path: Path) -> None:
     """Guests on healthy hosts see no stale data, no error and no long stall during a fixed series of faults."""
-    ride_out(tmp_path, 3, "3", SHORT_SEED, SHORT_STEPS)
+    ride_out(tmp_path, 3, "3", SHORT_SEED, SHORT_STEPS, [1])
 
 
 @pytest.mark.soak
@@ -75,4 +78,4 @@ def test_long_run(tmp_path: Path, capsys: pytest.CaptureFixture[str], host_count
 
     with capsys.disabled():
         print()
-        ride_out(tmp_path, host_count, redundancy, SEED, steps())
+        ride_out(tmp_path, host_count, redundancy, SEED, steps(), range(host_count))

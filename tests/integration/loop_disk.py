@@ -14,6 +14,7 @@ import shutil
 import struct
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 FS_IOC_SHUTDOWN = 0x8004587D  # _IOR('X', 125, __u32)
@@ -39,6 +40,16 @@ def shut_down(place: Path) -> None:
         fcntl.ioctl(directory, FS_IOC_SHUTDOWN, FLUSH_ALL)
     finally:
         os.close(directory)
+
+
+@contextlib.contextmanager
+def shared_mounts(place: Path) -> Iterator[None]:
+    """Mounts below the directory also appear in the mount namespaces that are made meanwhile, as under systemd."""
+    _run("mount", "--bind", "--make-shared", str(place), str(place))
+    try:
+        yield
+    finally:
+        _run("umount", "-l", str(place))
 
 
 class LoopDisk:
@@ -98,7 +109,7 @@ class LoopDisk:
     def mend(self) -> None:
         """Mounts the file system again, with what was on the disk. No process may use it meanwhile."""
         deadline = time.monotonic() + 10
-        while True:  # while a process uses it, mounting it again gives the broken one
+        while os.path.ismount(self.place):  # while a process uses it, mounting it again gives the broken one
             try:
                 _run("umount", str(self.place))
                 break

@@ -4,18 +4,20 @@ from sheepdog_cli.sheep.setup.files import RESUME_AFTER_S
 
 from . import limits
 from .hosts import PORT, RAFT_PORT
+from .lost_disks import LostDisks
 from .plan import FAULTS, WITNESS
 from .system.kernel import Waiters, kernel, sleep
 from .system.network import network
 from .system.storage import FLUSH_S, PAGE
 
 DAMAGE = ("bad_bits", "missing_files")
+LOSSES = (*DAMAGE, "lost_disk")
 HARMLESS = ("outage", "wrong_clock")  # they expose no host
 DURATIONS_S = (0.3, 1, 1, 3, 3, 7, 7, 12)  # the cluster drops a silent member after 5 s
 DAY_S = 86400
 
 
-class Faults:
+class Faults(LostDisks):
     def __init__(self, world, chance):
         self.world, self.random = world, chance
 
@@ -25,7 +27,7 @@ class Faults:
         for name in self.random.choices(names, [FAULTS[name] for name in names], k=10):
             host = self.random.choice([host for host in world.hosts if not host.removed])
             others = limits.bystanders(world, host, name)
-            fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in DAMAGE, others=others)
+            fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in LOSSES, others=others)
             if fits:
                 if name not in HARMLESS:
                     world.exposed.add(host.name)

@@ -112,6 +112,9 @@ class Machine(Host):
             directory = directory.entries.setdefault(part, Directory(directory.system))
         directory.entries[name], inode.links = inode, 1
 
+    def mount(self, path, root):
+        self._put(path, root)
+
     def write(self, path, text):
         file = File(self.root.system)
         file.size, file.pages[0] = len(text), text.encode().ljust(4096, b"\0")

@@ -13,6 +13,7 @@ from .absences import Absences
 from .commands import Operator
 from .faults import Faults
 from .guests import read_image
+from .lost_disks import replace_damaged_disks
 from .plan import PREALLOCATED, WITNESS, WRITE_BACK
 from .system.kernel import kernel, sleep
 
@@ -23,7 +24,7 @@ FOLLOW_UP = 0.4  # so many faults are followed by another one while the nodes jo
 class Scenario:
     def __init__(self, world):
         self.world, self.random = world, world.random("scenario")
-        self.operator = Operator(world)
+        self.operator = world.commands = Operator(world)
 
     def build(self):
         world, operator = self.world, self.operator
@@ -96,7 +97,10 @@ class Scenario:
         """Does what a node with damaged files says when it refuses to start."""
         for node in self.world.nodes():
             host = node.host
-            if node.failures and node.process is None and host.name in self.world.damaged:
+            if node.process is not None and host.name in self.world.damaged:
+                replace_damaged_disks(self.world, node)
+            refuses = node.failures if node.process is None else any(ACCEPT_FILE in text for text in node.errors)
+            if refuses and host.name in self.world.damaged:
                 said = "\n".join(node.errors)
                 node.errors.clear()
                 if found := re.search(r"rm -rf (\S+) (\S+)", said):

@@ -91,6 +91,7 @@ def tune(plan):
     for name in ("keep_freed", "keep_started", "give_back"):
         _replace(process, name, lambda: None)
     _replace(process, "LoopWatch", NoLoopWatch)
+    _replace(process, "MemoryWatch", NoLoopWatch)
     _replace(process, "shortages", lambda *_: [])
     _replace(process, "_name_drives", lambda _: None)
     _replace(tcp, "is_reserved", lambda _: False)

@@ -17,6 +17,8 @@ class World:
         self.voters = 1
         self.exposed, self.bystanders, self.damaged = set(), set(), set()  # names of hosts, see ``limits``
         self.lacks_files = False
+        self.lost_disks = set()  # each a host and a path
+        self.commands = None  # the ``Operator``
         self.leaving = set()  # the hosts that the operator is removing
         self.command_began = Waiters()
         self.status_changed = Waiters()  # of any node

@@ -65,6 +65,7 @@ def locate(path, host=None):
         directory = directory.entries.get(part)
         if not isinstance(directory, Directory):
             raise error(errno.ENOENT if directory is None else errno.ENOTDIR, os.fspath(path))
+        directory = directory.cover or directory
     return directory, name
 
 
@@ -74,7 +75,7 @@ def find(target, host=None):
     directory, name = locate(target, host)
     if (inode := directory.entries.get(name)) is None:
         raise error(errno.ENOENT, os.fspath(target))
-    return inode
+    return inode.cover or inode
 
 
 def _file(target):

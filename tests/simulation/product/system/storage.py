@@ -125,6 +125,7 @@ class FileSystem:
 class Inode:
     kind = stat.S_IFSOCK
     size = allocated = 0
+    cover = None  # of the root of a disk that is away: what system calls find in its place
 
     def __init__(self, system):
         self.system, self.number = system, next(system.inodes)

@@ -52,7 +52,7 @@ mount -t devtmpfs dev /dev
 for module in {modules}; do insmod /modules/$module; done
 ip link set lo up
 ip link set eth0 up
-ip address add 10.0.2.15/24 dev eth0
+ip address add $address/24 dev eth0
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,cache=loose,msize=512000 host /host
 mount -t ext4 /dev/vda /disk
 first=$([ -d /disk/upper ] || echo yes)
@@ -108,6 +108,19 @@ class GuestImage:
     initrd: Path
 
 
+@dataclass(frozen=True, slots=True)
+class Wire:
+    """A tap device for the guest's network card.
+
+    :param prefix: of QEMU's command line, to run it in the network namespace of the device.
+    :param address: of the guest, in a network of 256 addresses.
+    """
+
+    prefix: Sequence[str]
+    tap: str
+    address: str
+
+
 def build_guest_image(directory: Path, *, kernel: str = "linux-image-amd64", drivers: Sequence[str] = ()) -> GuestImage:
     """Makes the files in an empty directory, from Debian packages that it downloads.
 
@@ -138,7 +151,7 @@ def build_guest_image(directory: Path, *, kernel: str = "linux-image-amd64", dri
             links[name] = os.readlink(path)
         else:
             files[name] = path.read_bytes()
-    for rules in ("60-block.rules", "99-systemd.rules"):
+    for rules in ("60-block.rules", "60-persistent-storage.rules", "99-systemd.rules"):
         if (path := root / "lib/udev/rules.d" / rules).exists():
             files[f"extra/usr/lib/udev/rules.d/{rules}"] = path.read_bytes()
     parents = {str(parent) for name in (*files, *links) for parent in Path(name).parents[:-1]}
@@ -181,36 +194,64 @@ class LinuxGuest:
         self._image = image
         self._disk = directory / "guest.disk"
         self._console = directory / "guest.console"
+        self._monitor: socket.socket | None = None
+        self._plugs = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._port: socket.socket | None = None
         boot_image.run_tool([mkfs, "-q", "-E", "lazy_itable_init=0", str(self._disk), f"{DISK_BYTES >> 10}k"])
 
-    def boot(self, *, systemd: bool, ports: Sequence[int] = ()) -> None:
+    def boot(self, *, systemd: bool, ports: Sequence[int] = (), wire: Wire | None = None) -> None:
         """Returns when the guest accepts commands.
 
         :param systemd: the guest runs this machine's systemd, and udev. Otherwise it runs nothing but the commands.
         :param ports: TCP ports of this machine's loopback that lead to the same ports of the guest.
+        :param wire: takes the place of QEMU's own network, and so of ``HOST`` and ``ports``.
         """
         self.close()
         self._port, theirs = socket.socketpair()
         self._port.settimeout(ANSWER_S)
+        self._monitor, their_monitor = socket.socketpair()
         program = "/lib/systemd/systemd" if systemd else "/agent"
         options = "console=ttyS0 quiet no_timer_check panic=-1 mitigations=off"
         options += " systemd.unit=multi-user.target systemd.show_status=0 systemd.journald.forward_to_console=1"
-        options += " systemd.default_timeout_start_sec=600"
+        options += f" systemd.default_timeout_start_sec=600 address={wire.address if wire else '10.0.2.15'}"
         share = "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"
         command = [self._qemu, "-accel", "tcg", "-m", "768", "-nodefaults", "-display", "none", "-no-reboot"]
         command += ["-kernel", str(self._image.kernel), "-initrd", str(self._image.initrd)]
         command += ["-append", f"{options} program={program}", "-virtfs", share]
         command += ["-drive", f"file={self._disk},format=raw,if=virtio,cache=unsafe"]
         forwards = "".join(f",hostfwd=tcp:127.0.0.1:{port}-:{port}" for port in ports)
-        command += ["-nic", f"user,model=virtio-net-pci,ipv6=off{forwards}", "-serial", "stdio"]
+        network = f"tap,ifname={wire.tap},script=no,downscript=no" if wire else f"user,ipv6=off{forwards}"
+        command += ["-nic", f"{network},model=virtio-net-pci", "-serial", "stdio"]
+        command += ["-chardev", f"socket,id=monitor,fd={their_monitor.fileno()}", "-mon", "monitor"]
         command += ["-chardev", f"socket,id=agent,fd={theirs.fileno()}", "-serial", "chardev:agent"]
-        with theirs, self._console.open("wb") as console:
+        with theirs, their_monitor, self._console.open("wb") as console:
             self._process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=console, stderr=console, pass_fds=[theirs.fileno()]
-            )
+                [*(wire.prefix if wire else ()), *command], stdin=subprocess.DEVNULL, stdout=console, stderr=console,
+                pass_fds=[theirs.fileno(), their_monitor.fileno()],
+            )  # fmt: skip
         self._answer("the boot")
+
+    def plug_disk(self, image: Path) -> None:
+        """Gives the running guest a second disk, which it notices shortly afterwards. A boot begins without it."""
+        self._plugs += 1
+        name = f"disk{self._plugs}"
+        self._tell_qemu(f"drive_add 0 if=none,id={name},file={image},format=raw,cache=unsafe")
+        self._tell_qemu(f"device_add virtio-blk-pci,drive={name},id=plugged-{name}")
+
+    def pull_disk(self) -> None:
+        """Takes that disk away, whether or not it is mounted."""
+        self._tell_qemu(f"device_del plugged-disk{self._plugs}")
+
+    def _tell_qemu(self, command: str) -> None:
+        assert self._monitor is not None, "the guest runs"
+        self._monitor.sendall(f"{command}\n".encode())
+        # The monitor echoes each key, and stops when that is not read.
+        echo = b""
+        while command.encode() not in echo or not echo.endswith(b"(qemu) "):
+            if not (data := self._monitor.recv(1 << 16)):
+                raise MachineFailure(f"QEMU has ended during {command}:\n{self.console()[-6000:]}")
+            echo += data
 
     def attempt(self, script: str) -> tuple[int, str]:
         """Runs a script with ``sh -e``, and returns its exit code and its output."""
@@ -252,8 +293,8 @@ class LinuxGuest:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-        if self._port is not None:
-            self._port.close()
+        for connection in filter(None, (self._port, self._monitor)):
+            connection.close()
 
     def _send(self, script: str) -> None:
         assert self._port is not None, "the guest runs"

@@ -142,6 +142,16 @@ class Network:
         """The address of one sheep's second interface."""
         return f"{SECOND_PREFIX}{index + 1}"
 
+    def make_tap(self, index: int) -> str:
+        """Makes the place of that sheep one for a virtual machine, which takes over its address. Returns the device."""
+        steps = (
+            "address flush dev wire", "link add cable type bridge", "tuntap add tap0 mode tap",
+            "link set wire master cable", "link set tap0 master cable up", "link set cable up",
+        )  # fmt: skip
+        for step in steps:
+            _ip("-n", self.namespace(index), *step.split())
+        return "tap0"
+
     def cut_second(self, index: int) -> None:
         """No packet passes to or from the second interface of that sheep."""
         _ip("-n", self._hub, "link", "set", f"second{index}", "nomaster")

@@ -1,0 +1,95 @@
+"""The fault of a data disk that dies or is pulled. It comes back, late or early, or the operator replaces it."""
+
+import errno
+import os
+import re
+
+from sheepdog.errors import RequestError
+from sheepdog.wire.opcodes import Op
+
+from .hosts import DISK_BYTES
+from .plan import TWO_NODES
+from .system.kernel import kernel, sleep
+from .system.storage import Directory, File, FileSystem, error
+
+
+def _fail(*_, **__):
+    raise error(errno.EIO)
+
+
+class DeadFile(File):
+    """What a descriptor leads to when its disk is gone."""
+
+    read = write = flush = resize = punch = allocate = seek = _fail
+
+
+class DeadDirectory(Directory):
+    """The root of a file system that is still mounted, and fails every access."""
+
+    entries = attributes = property(_fail, lambda *_: None)
+    flush = _fail
+
+
+class LostDisks:
+    """A part of ``Faults``."""
+
+    def lost_disk(self, host):
+        world, chance = self.world, self.random
+        paths = [path for path in host.data_disks if (host, path) not in world.lost_disks]
+        # A new node has no labels yet, and the second node of a host has its base directory on its disk.
+        if not paths or not host.joined or host.layout == TWO_NODES:
+            return
+        world.lacks_files = True  # the node may give the disk up, so it is no host that merely returns
+        world.lost_disks.add((host, path := chance.choice(paths)))
+        disk, hole, how = host.disks[path], FileSystem(host, DISK_BYTES), chance.choice(("dies", "is pulled"))
+
+        def take_away():
+            for one in kernel.descriptors.values():
+                if getattr(getattr(one, "inode", None), "system", None) is disk:
+                    dead = DeadFile(FileSystem(host, DISK_BYTES))
+                    one.inode, dead.opened, one.inode.opened = dead, 1, one.inode.opened - 1
+            host.disks[path] = hole
+            disk.root.cover = DeadDirectory(hole) if how == "dies" else hole.root
+
+        self._strike(host, f"{host.name}:{path} {how}", take_away)
+        if chance.random() < 0.4:
+            self._last()
+            self.power_cut(host)
+        self._last()
+        while disk.hangs:
+            sleep(0.1)
+        sleep(disk.flush_s[1])  # a flush that was under way has ended
+        assert not hole.root.entries, f"{host.name} has written into the empty mount point {path}"
+        if is_replaced := chance.random() < 0.3:
+            disk = FileSystem(host, DISK_BYTES)
+            world.damaged.add(host.name)
+        disk.root.cover = None
+        disk.lose_power(chance.choice(world.plan.survivals))
+        world.note(f"{host.name}:{path} {'is blank' if is_replaced else 'is back'}")
+        host.disks[path] = disk
+        host.mount(path, disk.root)
+        if is_replaced:
+            plug_again(world, host, path)
+        world.lost_disks.remove((host, path))
+
+
+def plug_again(world, host, path):
+    """The operator erases the disk, and gives it to its node."""
+
+    def attempt():
+        if host.removed:
+            return
+        with world.commands._session(host) as session:
+            response = session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512))
+        if response.result and b"duplicate path" not in bytes(response.body):  # an earlier attempt has succeeded
+            raise RequestError(bytes(response.body).decode(), result=response.result)
+
+    world.commands.insist(f"plug {host.name}:{path} again", attempt)
+
+
+def replace_damaged_disks(world, node):
+    """A running node waits for a disk whose label is damaged, until the operator acts."""
+    said = "\n".join(node.errors)
+    for path in sorted(set(re.findall(r"waits for the disk (\S+): it (?:has lost its label|is an old|belongs)", said))):
+        node.errors.clear()
+        plug_again(world, node.host, path)
