@@ -19,17 +19,22 @@ class Absences(Faults):
         self.random.shuffle(hosts)
         return sorted(hosts, key=lambda host: self.world.voters == 1 and host is self.world.hosts[0])
 
-    def _leave(self, host, how=""):
+    def _leave(self, host, how="", *, at_once=False):
         """Returns the function that brings the host back."""
         world, how = self.world, how or self.random.choice(("kill", "kill", "terminate", "power_cut"))
         world.exposed.add(host.name)
         world.count("fault", how)
         for node in host.nodes:
             node.held += 1
-        if how == "power_cut":
-            self._strike(host, f"power cut on {host.name}", lambda: self._cut(host))
+
+        def leave():
+            return self._cut(host) if how == "power_cut" else [getattr(node, how)() for node in host.nodes]
+
+        if at_once:
+            world.note(f"{how} {host.name}")
+            leave()
         else:
-            self._strike(host, f"{how} {host.name}", lambda: [getattr(node, how)() for node in host.nodes])
+            self._strike(host, f"{how} {host.name}", leave)
 
         def come_back():
             world.until(lambda: all(node.process is None for node in host.nodes), f"{host.name} to stop")
@@ -67,18 +72,26 @@ class Absences(Faults):
             volume.choose_idle(self.random, world.plan)
         self._work(self.random.choice((4, 14)))
         come_back()
-        self._keep_busy(2)
+        for _ in range(16):  # through all rounds of its catching up
+            world.burst(1)
+            sleep(0.08)
 
     def relay(self):
-        """A host misses writes, and returns when another one that has them has left."""
+        """A host misses writes, and returns when another one that has them has left, or is just leaving."""
         world, (first, second, *_) = self.world, self._storing()
         world.reckless = True
         if not limits.may_expose(world, {first.name, second.name}, damage=False):
             return
         first_comes_back = self._leave(first)
         self._work(6)
-        second_comes_back = self._leave(second)
-        first_comes_back()
+        if self.random.random() < 0.25:
+            second_comes_back = self._leave(second)
+            first_comes_back()
+        else:
+            first_comes_back()
+            witnessed = [node.status for node in second.nodes]
+            world.status_changed.wait_for(lambda: [node.status for node in second.nodes] != witnessed, 10)
+            second_comes_back = self._leave(second, "kill", at_once=True)
         sleep(3)
         self._keep_busy(6)
         second_comes_back()

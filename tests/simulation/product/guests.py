@@ -51,6 +51,7 @@ class Client:
         self.process = Process(self.random.choice(world.members()), name)
         self.patience_s = STALL_S
         self.connection = None
+        self._connected = 0  # a moment of the rules
         self._cached = []  # the changes that wait for a flush
 
     def regions(self, size_bytes):
@@ -71,6 +72,7 @@ class Client:
                 self.process.host = self.random.choice(self.world.members())
             else:
                 self.connection.wait_at_most(self.patience_s)
+                self._connected = self.world.rules.now()
 
     def disconnect(self):
         if self.connection is not None:
@@ -82,7 +84,7 @@ class Client:
         """Sends the requests together. Returns the data of the reads that succeeded, by their offsets."""
         history, began_s, flushable = self.image.history, kernel.now, list(self._cached)
         pending, found, where = {}, {}, f"{self.name} on {self.process.host.name}"
-        codes = {}  # on a write-back volume
+        codes, sent = {}, self.world.rules.now()  # on a write-back volume
         try:
             for cookie, request in enumerate(requests):
                 changes, data = self._changes(request)
@@ -118,6 +120,10 @@ class Client:
             self._end(list(self._cached), acknowledged=False)
         elif self.connection is not None and any(_flushes(requests[cookie]) for cookie in codes):
             self._end(flushable, acknowledged=True)
+            until = self.world.rules.now() if all(map(_flushes, requests)) else sent
+            self.world.rules.acknowledgements.check_flushed(
+                self.process.host, self.image.volume, self._connected, until
+            )
         return found
 
     def _end(self, changes, *, acknowledged):

@@ -124,7 +124,7 @@ class Scenario:
         world, problems = self.world, []
         moments = [(volume.history, volume.history.now()) for volume in world.volumes]
 
-        healed, began = world.rules.healed, world.rules.healed.now()
+        healed, began = world.rules.healed, world.rules.now()
         expected = ["clock"] * any(host.clock_error_s for host in world.hosts)
 
         def is_healthy():

@@ -6,6 +6,7 @@ only look: they change nothing, take no time and draw no random number. A damage
 """
 
 from .acknowledgements import Acknowledgements
+from .files import Files
 from .healed import Healed
 from .packs import Packs
 from .raft import Raft
@@ -22,4 +23,6 @@ class Rules:
         self.healed = Healed(watch)
         self.raft = Raft(world)
         Packs(watch)
-        Snapshots(watch, Acknowledgements(watch, Replicas(watch)))
+        Files(watch)
+        self.now, self.acknowledgements = watch.now, Acknowledgements(watch, Replicas(watch))
+        Snapshots(watch, self.acknowledgements)

@@ -53,11 +53,21 @@ class Acknowledgements:
         """A change that is under way may still create the object again, also after later ones."""
         watch = self._watch
         if (former := watch.promises.get(key.oid)) is not None:
+            self._check_unneeded(key.oid, former)
             watch.promises[key.oid] = promises = Promises(former.size)
             promises.was_reserved = former.was_reserved
             for change in watch.unfinished:
                 if change.oid == key.oid:
                     promises.add(change.begin, change.end, Candidate(change, ANY))
+
+    def _check_unneeded(self, oid, promises):
+        """No node removes data that a volume has."""
+        watch, running = self._watch, self._watch.here()
+        has_data = any(all(any(one.part(at, end)[:16]) for one in some) for at, end, some in promises.known())
+        if is_data(oid) and has_data and watch.is_sound(running.node):
+            assert not watch.is_needed(oid, running.sheep.state.vdis), (
+                f"{running.node.name} removes {oid:016x}, which a volume has"
+            )
 
     def _attempted(self, _, request):
         watch, oid, done = self._watch, request.oid, request.done
@@ -167,6 +177,9 @@ class Acknowledgements:
             what = f"{change.text} to {oid:016x} is acknowledged, but {node.name}"
             if request.placement.identical and len(request.placement.replica_nodes) > 1 and request.opcode != DISCARD:
                 assert _is_marked(running.stored, oid), f"{what} would not compare the object after a power cut"
+            if request.cached and oid in running.sheep.primary.cache._used:
+                is_named = struct.pack("<Q", oid) in durable_bytes(running.stored.file("recovery.intents"), 0, PAGE)
+                assert is_named, f"{what} caches it without a durable intent"
             if change.begin < change.end:
                 _check_record(running.sheep.recovery._record, request, change, what)
 
@@ -201,6 +214,14 @@ class Acknowledgements:
                 self._check_durable(node, -1, placement, change)
         self._replicas.check_kept(change.oid, what, change.begin, change.end)
         kernel.marks["rule: a flushed write is durable"] += 1
+
+    def check_flushed(self, host, volume, since, until):
+        """A guest on the host has flushed the writes that began between these moments."""
+        for running in filter(None, map(self._watch.running, host.nodes)):
+            for change, *_ in self._cached.get(running.sheep and running.sheep.gateway.flushes, ()):
+                name = getattr(running.sheep.state.vdis.get(vid_of(change.oid)), "name", None)
+                is_missed = name == volume.encode() and since < change.began < until
+                assert not is_missed, f"a guest's flush succeeds, but no flush has covered {change.text}"
 
     def cached_writes(self, vid):
         """The change, the moment of its acknowledgement, the promises and the placement of each."""

@@ -22,9 +22,6 @@ class Healed:
                 change.ended = watch.now()
                 del watch.unfinished[change]
 
-    def now(self):
-        return self._watch.now()
-
     @property
     def is_quiet(self):
         """No node has a change in flight, knows of one that was interrupted, or recovers, as it does after a move."""

@@ -52,7 +52,9 @@ class Replicas:
     def _check(self, running, oid, *changed):
         """Compares the whole shard when it begins to serve, and after that the ``changed`` range."""
         promises, state, known = self._watch.promises[oid], running.sheep.state, running.checked.pop(oid, None)
-        if state.epoch < promises.epoch or vid_of(oid) not in state.vdis.schemes or not promises.epoch:
+        if vid_of(oid) not in state.vdis.schemes or not promises.epoch:
+            return
+        if state.epoch < promises.epoch and not running.would_read(oid):  # the other nodes do not ask it
             return
         placement, key = running.key_of(oid)
         if key is None or not self._watch.is_sound(running.node) or running.shards.is_gated(key):

@@ -269,6 +269,10 @@ class StoredNode:
                 found.append(Version(disk, name, layout, pieces))
         return sorted(found, key=lambda version: version.name.epoch != LIVE)
 
+    def has_undo(self, record):
+        entries = (one for name in ("strip_log0", "strip_log1") for one in self._entries(name))
+        return any(key == record.key and change and change.record.number == record.number for _, key, change in entries)
+
     def _redone(self, key):
         """The staged content that a replay would put in place, or 0, and what it would write then."""
         new, pieces = 0, []

@@ -2,6 +2,7 @@
 
 import itertools
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 from sheepdog.api import REPLICA, ShardKey
 from sheepdog.daemon.sheep import Sheep
@@ -39,6 +40,14 @@ class Running:
     @property
     def is_member(self):
         return self.sheep is not None and self.sheep.state.status is OK
+
+    def would_read(self, oid):
+        """Whether the node would answer a read from its own replica now, by its own clock."""
+        current, kernel.current = kernel.current, SimpleNamespace(process=self.node.process, spins=0)
+        try:
+            return self.sheep.state.serving and self.sheep.gateway.reads_here(oid, self.key_of(oid)[0])
+        finally:
+            kernel.current = current
 
     @property
     def shards(self):
@@ -129,7 +138,7 @@ class Watch:
             return vid_of(oid) not in vdis.deleted
         at, entry = map_offset(index_of(oid)), owner_of(oid).to_bytes(4, "little")
         inodes = (self.promises.get(inode_oid(vid)) for vid in vdis.schemes if vid not in vdis.deleted)
-        ranges = (one for inode in inodes if inode is not None for one in inode.known(at, at + 4))
+        ranges = (one for inode in inodes if inode is not None and _has_name(inode) for one in inode.known(at, at + 4))
         return any(all(one.part(begin, end) == entry for one in candidates) for begin, end, candidates in ranges)
 
     def holds(self, node, oid, placement, begin=0, end=1 << 62):
@@ -141,3 +150,8 @@ class Watch:
                 version.read, placement, index, begin, end
             ):
                 yield index, version
+
+
+def _has_name(inode):
+    """A deletion clears it first."""
+    return any(all(any(one.part(0, 1)) for one in candidates) for _, _, candidates in inode.known(0, 1))

@@ -1,0 +1,65 @@
+"""Checks that the files beside the packs are durable before a node relies on them."""
+
+from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.storage.write_log import CodedLog
+from sheepdog.model.epochs import epoch_file_name
+from sheepdog_store_packs.layout import LIVE
+
+from ..system.kernel import kernel
+from ..system.storage import File, FileSystem
+from . import hooks
+
+
+class Files:
+    def __init__(self, watch):
+        self._watch = watch
+        self._checked = {}  # by node, the last epoch for which it has saved that its store is checked
+        hooks.before(FileSystem, "name", self._named)
+        hooks.after(StoreDirectory, "write_epoch", lambda _, epoch, __: self._saved(f"epoch/{epoch_file_name(epoch)}"))
+        hooks.before(FileNotes, "_save", self._saving)
+        hooks.after(FileNotes, "_save", lambda _: self._saved("recovery.state"))
+        hooks.before(CodedLog, "_apply", self._changing)
+
+    def _sound(self):
+        running = kernel.current and self._watch.here()
+        return running if running and self._watch.is_sound(running.node) else None
+
+    def _named(self, system, *changes):
+        """A file that replaces another one is flushed first, unless it is the spare copy of a state file."""
+        running, (directory, name, inode) = self._sound(), changes[-1]
+        is_replacing = isinstance(inode, File) and inode.links and name in directory.entries and not system.volatile
+        if running and is_replacing and directory is not running.node.host.find(f"{running.node.base}/copies"):
+            assert not inode.history, f"{running.node.name} replaces {name} with a file that is not flushed"
+
+    def _saved(self, name):
+        if running := self._sound():
+            file = running.stored.file(name)
+            is_durable = file is running.node.host.find(f"{running.node.base}/{name}") and not file.history
+            assert is_durable, f"{running.node.name} has saved {name}, but a power cut would undo that"
+
+    def _saving(self, notes):
+        """A restart checks no shard against the epochs that the node has saved as checked."""
+        running, progress = self._sound(), notes.progress
+        if not running or self._checked.setdefault(running.node, progress.retired) == progress.retired:
+            return
+        self._checked[running.node] = progress.retired
+        for disk in running.disks:
+            stored = running.stored.disk(disk.directory).refresh().layouts
+            for name, layout in disk.pending.shards.items():
+                if layout and LIVE < name.epoch < progress.retired and name.epoch != progress.standby:
+                    live = stored.get(name._replace(epoch=LIVE))
+                    is_live = name not in stored and live is not None and live.serial == layout.serial
+                    assert not is_live, (
+                        f"{running.node.name} has checked its store, but a power cut would revive {name}"
+                    )
+
+    def _changing(self, log, change, **_):
+        """An erasure-coded shard changes only when its undo record is durable. A full disk may refuse that log."""
+        running = self._sound()
+        if running and self._watch.world.full_until_s < 0 and not log._journal.failed:
+            is_logged = running.stored.has_undo(change.record)
+            assert is_logged, (
+                f"{running.node.name} changes {change.record.key}, and could not roll that back after a crash"
+            )
+            kernel.marks["rule: an undo record is durable"] += 1
