@@ -1,6 +1,7 @@
 """Checks that the files beside the packs are durable before a node relies on them."""
 
 from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.storage.manifest import RECOVERY_STATE
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.write_log import CodedLog
 from sheepdog.model.epochs import epoch_file_name
@@ -16,9 +17,9 @@ class Files:
         self._watch = watch
         self._checked = {}  # by node, the last epoch for which it has saved that its store is checked
         hooks.before(FileSystem, "name", self._named)
-        hooks.after(StoreDirectory, "write_epoch", lambda _, epoch, __: self._saved(f"epoch/{epoch_file_name(epoch)}"))
+        hooks.after(StoreDirectory, "write_epoch", self._epoch_saved)
         hooks.before(FileNotes, "_save", self._saving)
-        hooks.after(FileNotes, "_save", lambda _: self._saved("recovery.state"))
+        hooks.after(FileNotes, "_save", self._saved)
         hooks.before(CodedLog, "_apply", self._changing)
 
     def _sound(self):
@@ -32,11 +33,19 @@ class Files:
         if running and is_replacing and directory is not running.node.host.find(f"{running.node.base}/copies"):
             assert not inode.history, f"{running.node.name} replaces {name} with a file that is not flushed"
 
-    def _saved(self, name):
+    def _epoch_saved(self, _, epoch, __):
+        """Another thread may be replacing the file with the same epoch."""
         if running := self._sound():
-            file = running.stored.file(name)
-            is_durable = file is running.node.host.find(f"{running.node.base}/{name}") and not file.history
-            assert is_durable, f"{running.node.name} has saved {name}, but a power cut would undo that"
+            file = running.stored.file(f"epoch/{epoch_file_name(epoch)}")
+            assert file and file.durable_size, f"{running.node.name} has saved epoch {epoch}, but not durably"
+
+    def _saved(self, _):
+        if running := self._sound():
+            file, present = (
+                running.stored.file(RECOVERY_STATE),
+                running.node.host.find(f"{running.node.base}/{RECOVERY_STATE}"),
+            )
+            assert file is present and not file.history, f"{running.node.name} has saved its progress, but not durably"
 
     def _saving(self, notes):
         """A restart checks no shard against the epochs that the node has saved as checked."""
