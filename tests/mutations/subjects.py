@@ -24,9 +24,10 @@ TESTS = (
     *_files("plugins/store_packs/tests", "interruptions log new_replicas start", "test_"),
     *_files("plugins/cluster_raft/tests", "raft_journal", "test_"),
     *_files("core/tests/daemon/storage", "power_loss shards write_cache", "test_"),
-    *_files("core/tests/daemon/objects", "data_path data_path_faults discards held_writes write_batches", "test_"),
+    *_files("core/tests/daemon/objects", "data_path data_path_faults discards held_writes outcomes", "test_"),
+    *_files("core/tests/daemon/objects", "write_batches", "test_"),
     *_files("core/tests/daemon/recovery", "block_record recovery recovery_elsewhere returned_strips", "test_"),
-    *_files("core/tests/daemon/recovery", "unchecked_shards", "test_"),
+    *_files("core/tests/daemon/recovery", "records steps unchecked_shards", "test_"),
     *_files("tests/simulation", "catch_up interrupted_writes rare_branches returning stale_versions", "test_"),
     *_files("tests/simulation", "vacancies write_back", "test_"),
 )

@@ -319,3 +319,17 @@ def test_unreadable_blocks(tmp_path, monkeypatch):
 
     sectors.spoil(tmp_path / "journal", end + 8192)
     assert entries(opened(tmp_path)) == list(range(1, 401))
+
+
+def test_a_node_without_a_directory_or_an_address_has_no_stored_voters(tmp_path):
+    """A follower needs neither."""
+    assert stored_voters(None, ME) is stored_voters(str(tmp_path), None) is None
+
+
+def test_no_initial_voters_are_stored_by_a_reader_or_without_any(tmp_path):
+    """The first list that is stored counts for good."""
+    DurableJournal(tmp_path, ME, [ME], reading=True)
+    assert not list(tmp_path.iterdir())
+    opened(tmp_path).close()
+
+    assert DurableJournal(tmp_path, ME, [ME]).lists.first.addresses == (ME,)

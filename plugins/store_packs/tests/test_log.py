@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -286,3 +287,63 @@ def test_a_replay_flushes_the_log_before_it_frees_blocks(store, disk, monkeypatc
     thin_store(image).close()
 
     assert events.index("log") < events.index("punch")
+
+
+def test_marks_are_flushed_once_in_many_changes(tmp_path, monkeypatch):
+    """The end of the log stands in for the newer ones. A node that flushes nothing does not flush them either."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 3)
+    counts = []
+    for durable in (True, False):
+        with closing(thin_store(tmp_path / str(durable), durable=durable)) as store:
+            create(store, ONE, OLD)
+            flushes = []
+            store.cover_marks(partial(flushes.append, None))
+            for _ in range(12):
+                store.write(ONE, SMALL, offset_bytes=0, durable=durable)
+            counts.append(len(flushes))
+
+    assert counts == [3, 0]
+
+
+def test_only_the_upkeep_records_the_version_of_an_overwritten_pack(store):
+    """The version reveals an older copy of the pack. Any other commit would pay a flush of the pack for it."""
+    (disk,) = store._disks.open
+    before = disk.index.packs()
+    store.write(ONE, SMALL, offset_bytes=0, durable=True)
+
+    disk.commit()
+    assert disk.index.packs() == before
+    store.upkeep()
+    assert all(pack.version > before[number].version for number, pack in disk.index.packs().items())
+
+
+def test_a_reopened_log_begins_before_its_first_record(store, disk):
+    """A checkpoint frees up to there while a full disk keeps the replayed data out of the packs."""
+    store.write(ONE, SMALL, offset_bytes=0, durable=True)
+    directory = str(killed(disk, disk.with_name("image")) / "packs")
+    left = log_format.read_log(directory)
+
+    with closing(WriteLog(directory, left.header, left)) as reopened:
+        reopened.advance(reopened.beginning, left.header)
+
+    assert [record.number for record in log_format.read_log(directory).records] == [left.header.first]
+
+
+def test_a_log_that_was_cut_behind_its_last_record_keeps_it(store, disk):
+    """The ring still includes the page in which that record ends."""
+    store.write(ONE, SMALL, offset_bytes=0, durable=True)
+    directory = str(killed(disk, disk.with_name("image")) / "packs")
+    left = log_format.read_log(directory)
+    os.truncate(f"{directory}/log", left.records[-1].at + left.records[-1].length)
+
+    with closing(WriteLog(directory, left.header, left)) as reopened:
+        assert reopened.position.offset <= reopened.capacity
+
+
+def test_zeros_follow_the_first_record(disk):
+    """They make the file system allocate the blocks, so that later appends change only their own bytes."""
+    with closing(thin_store(disk)) as store:
+        create(store, ONE, SMALL)
+        store.sync([ONE])
+
+        assert store._disks.open[0].log._written > log.AHEAD_BYTES

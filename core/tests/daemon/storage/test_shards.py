@@ -13,8 +13,10 @@ from sheepdog.daemon.storage.local_store import FLUSH_THREADS
 from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
+from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.kits.store_tools import put
+from sheepdog.wire.results import Result
 
 from .checksummed import BLOCK, KEY, open_store
 from .logs import with_small_writes
@@ -103,3 +105,32 @@ def test_batches_of_removals_wait_for_each_other(shards, workers):
         assert len(results) == answers
 
     assert results == [0, 0, 0, False] and shards.store.existing(KEYS) == set(KEYS[6:])
+
+
+def test_a_closed_gate_refuses_a_change_of_a_coded_shard(shards, workers):
+    """The shard may have missed earlier changes, and would no longer look like it."""
+    results, shards.gate = [], lambda _: True
+    record = Record(1, 1, 1, ShardKey(KEY.oid, 0), (), ())
+
+    shards.write_coded(CodedChange(record, 0, ((0, b"x"),)), lambda result, _: results.append(result))
+
+    assert (results, workers) == ([Result.NETWORK_ERROR], [])
+
+
+def test_only_replicas_are_created_on_the_loop(shards):
+    """A new erasure-coded shard must first cancel the entries that the log has for the former one."""
+    shards._own = SimpleNamespace(try_create=lambda *_: True)  # only packs can
+
+    assert shards.try_create(KEYS[0], 0, b"x", BLOCK, True) == 0
+    assert shards.try_create(ShardKey(KEY.oid, 0), 0, b"x", BLOCK, True) is None
+
+
+def test_a_write_without_durability_needs_no_commit(shards, workers):
+    """So a later flush does not miss one."""
+    shards.durable = False
+    assert shards.try_write(KEYS[0], 0, bytes(BLOCK)) == 0
+    shards.commit(KEYS[1], lambda *_: None)
+
+    workers.pop()()
+
+    assert not shards._commits.expected

@@ -185,3 +185,27 @@ def test_unwritable_intents(node):
     node.run()
 
     assert not node.cache.accepts(1)
+
+
+def test_a_clean_cache_flushes_nothing(node):
+    """An idle node gives its workers no work."""
+    node.cache.tick(10 * DIRTY_S, lambda _: False)
+
+    assert not node.work
+
+
+def test_a_failed_flush_is_repeated_after_a_pause(node, monkeypatch):
+    """A full or busy disk is not asked at every tick."""
+
+    def refuse(_):
+        raise StoreBusy("not now")
+
+    node.write(ONE, b"a")
+    monkeypatch.setattr(node.store, "sync", refuse)
+    node.cache.tick(DIRTY_S, lambda _: False)
+    node.run()
+
+    node.cache.tick(1.5 * DIRTY_S, lambda _: False)
+    assert not node.work
+    node.cache.tick(2 * DIRTY_S, lambda _: False)
+    assert node.work

@@ -1,0 +1,196 @@
+"""Single decisions of the steps of recovery, in situations that a whole cluster rarely gets into."""
+
+from dataclasses import replace
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
+from sheepdog.daemon.recovery.asking import Answer
+from sheepdog.daemon.recovery.catch_up import CatchUp
+from sheepdog.daemon.recovery.fetch import Found
+from sheepdog.daemon.recovery.versions import LIVE
+from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.disk_classes import ClassMap
+from sheepdog.model.ids import vid_of
+from sheepdog.model.ring import Ring
+from sheepdog.model.vacancies import Vacancies
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.transport import until
+
+from ..recovery_world import world
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture
+async def made():
+    """Four nodes with two replicas."""
+    async with world(4, lambda number: MemoryStore(StoreOptions((f"/d{number}",)), MemoryMedium())) as made:
+        yield made
+
+
+# ---- the gate
+
+
+async def test_the_gate_opens_when_nothing_is_left_to_check(made):
+    """That is so after a node has marked all its shards stale, and when a standby ends after the last check."""
+    plane = made.sheep[0]
+    for end in (plane.recovery._marker.clear, plane.recovery._marker.standby_ended):
+        plane.shards.gate = lambda _: True
+        end()
+        assert not plane.shards.is_gated(ShardKey(1))
+
+
+async def test_a_handed_over_shard_was_valid_in_the_epoch_before(made):
+    """With the present epoch, it would pass for a version that has that epoch's writes."""
+    plane, oid = made.sheep[0], made.object_on(1, 2)
+    last_valid = plane.recovery._marker._last_valid([(5, plane.state.ring, {})], same_epoch=False)
+
+    assert last_valid(ShardKey(oid)) == 4
+
+
+async def test_the_end_of_a_layout_makes_a_node_check_its_store(made):
+    """It may have filled a vacant position, although the members are the same as before."""
+    plane, ring = made.sheep[0], made.rings[1]
+    plane.state.flags |= ClusterFlag.THIN
+    layout = Ring(ring.nodes, ClassMap(vacancies=Vacancies(ring.nodes, frozenset([ring.nodes[1].id]))))
+    plane.state.vdis.schemes[1] = 2, 0, 22, 0
+    plane.recovery._marker._checked = 0, Ring(ring.nodes[1:], layout.classes)
+
+    assert not plane.recovery._marker._keeps_all([Ring(ring.nodes[1:])])
+
+
+# ---- a returning node
+
+
+async def test_a_fetch_from_before_a_rejoin_is_not_stored(made):
+    """The shard would be live, and lack the writes of the absence."""
+    recovery = made.sheep[0].recovery
+    generation = recovery.shared.generation
+
+    await recovery.retire_all(1)
+
+    assert recovery.missing._refusal(ShardKey(1), generation)
+
+
+async def test_a_node_that_has_never_checked_its_store_goes_by_its_last_epoch(made):
+    """It has no earlier one to fall back to, also if its address is new."""
+    plane = made.sheep[0]
+    plane.recovery.shared.notes.progress.ctime = plane.state.ctime
+    made.rings[4] = made.rings[5] = Ring(made.rings[1].nodes[:0])
+    made.put(0, oid := made.object_on(0, 1), b"x")
+    assert plane.recovery._returning._unchecked(5) == []
+
+    await plane.recovery.retire_all(5)
+
+    assert made.stale(0) == [(ShardKey(oid), 5)]
+
+
+# ---- the clean epoch
+
+
+async def test_the_last_announcement_makes_an_idle_node_clean_up(made):
+    """It saves the clean epoch, forgets what it has handed over, and deletes its stale shards."""
+    plane, oid, saved = made.sheep[0], made.object_on(1, 2), []
+    for number in range(3):
+        made.put(number, oid, b"x")
+    plane.recovery.stale.retire(ShardKey(oid), 1)
+    plane.recovery._marker.handed[1, REPLICA] = {}
+    plane.recovery._saved.start(crashed=False)
+    plane.recovery.shared.notes.save = lambda: saved.append(plane.recovery.clean_epoch)
+
+    for member in made.sheep:
+        plane.recovery.completed(1, member.node.id)
+
+    await until(lambda: 1 in saved and not made.stale(0), "the saved epoch and the purge")
+    assert not plane.recovery._marker.handed
+
+
+# ---- the search
+
+
+async def test_a_corrupt_replica_ends_the_search(made):
+    """It is newer than those of earlier epochs, even if the other node of its epoch was removed."""
+    plane, nodes = made.sheep[0], [one.node for one in made.sheep]
+    made.rings |= {1: Ring(nodes[:1]), 2: Ring(nodes[1:3])}
+    plane.state.install(epoch=3, ring=Ring([nodes[0], replace(nodes[1], vnodes=0)]))
+    plane.recovery.shared.removed_nodes = frozenset([nodes[2].id.text])
+
+    async def ask(node, key, placement, epoch):
+        return Answer(None, 2, corrupt=True) if node == nodes[1].id else Answer(b"old" if epoch == 1 else None, 1)
+
+    found = await plane.recovery.finder.find(1, plane.placer.placement(1), 1, 0, skip_own=False, ask=ask)
+
+    assert found.corrupt and not found.parts
+
+
+async def test_enough_shards_end_the_search(made):
+    """A second walk would add the shards of nodes that have been absent, which may lack a write."""
+    plane = made.sheep[0]
+    finder = plane.recovery.finder
+    finder._walk = AsyncMock(return_value=Found({0: b"a", 1: b"b"}, passed_over=True))
+
+    await finder.find(1, plane.placer.placement(1), 2, 0, skip_own=False)
+
+    assert finder._walk.await_count == 1
+
+
+@pytest.mark.parametrize(("version", "own"), [(1, 1), (LIVE, 0)])
+async def test_only_a_stale_version_is_revived(made, version, own):
+    """A live shard may have appeared here during the search."""
+    plane = made.sheep[0]
+
+    async def ask(node, *_, **__):
+        return Answer(b"x", version) if node == plane.node.id else Answer(None, 0)
+
+    plane.recovery.finder.ask = ask
+
+    assert (await plane.recovery.finder.find_anywhere(1, REPLICA, plane.placer.placement(1), since=0)).own == own
+
+
+# ---- catching up
+
+
+@pytest.fixture
+def catch_up(made):
+    """Of a node on standby, which lacks one block of object 1."""
+    plane, copier = made.sheep[0], AsyncMock()
+    copier.copy.side_effect = lambda blocks, **_: set(blocks)
+    plane.state.vdis.schemes[vid_of(1)] = 2, 0, 22, 0
+    made.put(0, 1, b"x")
+    recovery, others = plane.recovery, (AsyncMock(), AsyncMock(), plane.executor, plane.clock, MagicMock())
+    one = CatchUp(
+        plane.state,
+        recovery.shared,
+        plane.shards,
+        recovery._marker,
+        copier,
+        recovery.missing,
+        recovery._passes,
+        *others,
+    )
+    one.keep(1, 1, (), 3)
+    one._behind[1] = 0b10
+    return one
+
+
+async def test_a_standby_remembers_what_it_has_copied(made, catch_up):
+    """If the source fails before its next answer, the node copies those blocks again."""
+    async with catch_up._working:
+        await catch_up._apply([1])
+
+    assert made.sheep[0].recovery.shared.standby.take_copied() == {1: 0b10}
+
+
+async def test_a_standby_does_not_begin_twice(catch_up):
+    """It would forget the changes that it has not applied yet."""
+    catch_up._ask.return_value = {"epoch": 1}
+
+    assert await catch_up.begin()
+    assert catch_up._behind == {1: 0b10}
