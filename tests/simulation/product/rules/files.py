@@ -5,6 +5,7 @@ from sheepdog.daemon.storage.manifest import RECOVERY_STATE
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.write_log import CodedLog
 from sheepdog.model.epochs import epoch_file_name
+from sheepdog.toolkit.state_files import PARSERS
 from sheepdog_store_packs.layout import LIVE
 
 from ..system.kernel import kernel
@@ -26,12 +27,13 @@ class Files:
         running = kernel.current and self._watch.here()
         return running if running and self._watch.is_sound(running.node) else None
 
-    def _named(self, system, *changes):
-        """A file that replaces another one is flushed first, unless it is the spare copy of a state file."""
+    def _named(self, _, *changes):
+        """A state file, an epoch or a Raft file is flushed before it replaces the former one."""
         running, (directory, name, inode) = self._sound(), changes[-1]
-        is_replacing = isinstance(inode, File) and inode.links and name in directory.entries and not system.volatile
-        if running and is_replacing and directory is not running.node.host.find(f"{running.node.base}/copies"):
-            assert not inode.history, f"{running.node.name} replaces {name} with a file that is not flushed"
+        if running and isinstance(inode, File) and inode.links and name in directory.entries:
+            folders = ("/epoch", "/raft", *[""] * (name in PARSERS))
+            if any(directory is running.node.host.find(running.node.base + folder) for folder in folders):
+                assert not inode.history, f"{running.node.name} replaces {name} with a file that is not flushed"
 
     def _epoch_saved(self, _, epoch, __):
         """Another thread may be replacing the file with the same epoch."""
