@@ -18,10 +18,7 @@ NOT_RUN = {
     "libvirt.md": {"": "needs libvirtd; test_libvirt.py runs the wrapper, the resize and the migration of this page"},
     "map.md": {"": "needs the kernel's nbd module; test_vm_map.py maps and mounts volumes in a virtual machine"},
     "modules.md": {"pip ": "needs PyPI; test_new_plugins.py installs and tests each generated project"},
-    "monitoring.md": {
-        "/opt/sheepdog/bin/pip": "needs PyPI; test_readme_installation.py installs this extra",
-        "dog notify": "needs a mail server; test_notify.py runs these commands with local ones",
-    },
+    "monitoring.md": {"/opt/sheepdog/bin/pip": "needs PyPI; test_readme_installation.py installs this extra"},
     "nvme.md": dict.fromkeys(
         ("modprobe", "nvme connect"), "needs the kernel's NVMe host; test_vm_nvme.py connects from a virtual machine"
     ),

@@ -21,7 +21,7 @@ from sheepdog.testing.processes.services import missing_service
 from .hosts import WAIT_S, Hosts
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411"}
+COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411", "1.4.0": "30560078"}
 _PAUSED_IMPORT = """
 import runpy, sys
 from pathlib import Path

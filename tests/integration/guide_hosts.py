@@ -78,6 +78,7 @@ class Hosts:
         self.values = {}  # what the operator types for a placeholder of the page
         self.running = [1, 2, 3]
         self.cast = {}  # the host that plays the part of another one on the page
+        self.release = None  # the environment of an earlier release, which new hosts get in place of the checkout
         self._booted, self._disks, self._pulled = {}, {}, set()
         for name in ("mnt", "work"):
             (base / name).mkdir()
@@ -98,7 +99,9 @@ class Hosts:
             root = self.base / str(host)
             if is_new := not root.exists():
                 _install(root, host)
+                _choose_release(root, self.release)
             paths = {Path(path).resolve() for path in ("/usr", DOCS.parent, sys.base_prefix, *_python_path())}
+            paths |= {self.release.parent} if self.release else set()
             loops = {name: self._disk(host, name) for name in ("sdb", "sdc") if (host, name) not in self._pulled}
             shared = {"/mnt": self.base / "mnt", WORK: self.base / "work", "/var/cache": self.base.parent / "bytecode"}
             self._booted[host] = containers.Container(
@@ -128,6 +131,10 @@ class Hosts:
         self._booted.pop(host).shut_down()
         self._pulled |= {(host, name) for name in without}
         self._boot(host)
+
+    def upgrade(self, host):
+        """Does what ``pip install .`` in the checkout would."""
+        _choose_release(self.base / str(host), None)
 
     def break_disk(self, host, directory):
         """Every access to the file system that is mounted there fails with EIO."""
@@ -285,11 +292,18 @@ def _python_path():
     return [path for path in paths if tests not in (path, *path.parents) and path != DOCS.parent]
 
 
+def _choose_release(root, release):
+    (site,) = root.glob("opt/sheepdog/lib/*/site-packages")
+    lines = _python_path()
+    if release is not None:
+        lines = [f"import site; site.addsitedir({str(path)!r})" for path in release.glob("lib/*/site-packages")]
+    (site / "checkout.pth").write_text("".join(f"{line}\n" for line in lines))
+
+
 def _install(root, host):
-    """Writes a system that has this checkout in /opt/sheepdog."""
+    """Writes a system that has the programs in /opt/sheepdog."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", root / "opt/sheepdog"], umask=0o022, check=True)
     (site,) = root.glob("opt/sheepdog/lib/*/site-packages")
-    (site / "checkout.pth").write_text("".join(f"{path}\n" for path in _python_path()))
     (site / "bytecode.pth").write_text("import sys; sys.pycache_prefix = '/var/cache'\n")
     programs = {name: PROGRAM.format(name) for name in ("sheep", "dog")} | {"qemu-system-x86_64": QEMU}
     for name, text in programs.items():

@@ -6,7 +6,10 @@ from pathlib import Path
 from tests.guides import DOCS, GUIDES, NOT_RUN, blocks
 
 SCENARIOS = Path(__file__).resolve().parents[1] / "integration" / "installation"
-SOURCES = (SCENARIOS / "test_guides.py", SCENARIOS / "test_runbooks.py", SCENARIOS.parent / "guide_hosts.py")
+SOURCES = (
+    *(SCENARIOS / f"test_{name}.py" for name in ("guides", "runbooks", "dead_disk")),
+    SCENARIOS.parent / "guide_hosts.py",
+)
 
 
 def commands(block):

@@ -158,7 +158,8 @@ def test_rest_and_tenants(site):
 def test_monitoring(site):
     """The screens show the hosts, and the node serves metrics, also with traces turned on."""
     needs("curl")
-    shown = site.follow(*blocks("monitoring.md"))
+    messages = blocks("monitoring.md", "## Messages")  # test_dead_disk.py has a mail server for them
+    shown = site.follow(*(block for block in blocks("monitoring.md") if block not in messages))
 
     assert "10.0.0.3" in shown and "sheepdog_health" in shown
     assert "alert:" in site.path(1, f"{WORK}/sheepdog.yml").read_text()
