@@ -1,7 +1,11 @@
 """The record of changed blocks gives an asker every change, or says that it cannot."""
 
+import random
+
+import pytest
+
 from sheepdog.daemon.recovery import block_record
-from sheepdog.daemon.recovery.block_record import OFFSET_MAX, WHOLE, BlockRecord, blocks_of
+from sheepdog.daemon.recovery.block_record import OFFSET_MAX, WHOLE, BlockRecord, add_changes, blocks_of
 
 EPOCH = 5
 
@@ -44,3 +48,34 @@ def test_a_full_record_fails_only_those_who_lack_what_it_has_dropped(monkeypatch
 
     assert answer(record, after)[0] == {3: 1}
     assert answer(record, 0) is None
+
+
+@pytest.mark.parametrize("objects", [8, 40, 41, 100])
+def test_an_object_counts_once(objects, monkeypatch):
+    """Only the number of changed objects fills the record. Askers at any pace get every block, or learn of the gap."""
+    monkeypatch.setattr(block_record, "OBJECTS_MAX", 40)
+    monkeypatch.setattr(block_record, "PAGE", 4)
+    dice, record = random.Random(objects), BlockRecord(EPOCH)
+    afters, lacking = dict.fromkeys((1, 7, 300, 2000), 0), {pace: {} for pace in (1, 7, 300, 2000)}
+    for turn in range(1, 2001):
+        change = [(dice.randrange(objects), 1 << dice.randrange(256))]
+        record.add(change)
+        if record.is_full:
+            record.cut(EPOCH, ())
+        for pace in list(afters):
+            add_changes(lacking[pace], change)
+            if turn % pace:
+                continue
+            record.cut(EPOCH, ())
+            got = {}
+            while afters[pace] < record.number - 1 and (page := record.page(EPOCH - 1, afters[pace])):
+                add_changes(got, page[0].items())
+                afters[pace] = page[1]
+            if afters[pace] < record.number - 1:
+                del afters[pace]
+            else:
+                assert [oid for oid, blocks in lacking[pace].items() if blocks & ~got.get(oid, 0)] == []
+                lacking[pace] = {}
+
+    assert record.has_overflowed == (objects > 40) == (2000 not in afters)
+    assert 1 in afters

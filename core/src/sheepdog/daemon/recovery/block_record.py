@@ -4,20 +4,23 @@ The record is a series of numbered *periods*. Each answer ends one, and the aske
 A change that is not yet known to be on all its nodes is also put into the next period. So an asker may read the blocks
 from any replica node, and the record of one of them is enough.
 
-The record is in memory, and drops its oldest periods when it is full. ``change_record`` then names whole objects.
+The record is in memory. When it is full, it *merges* its oldest periods: the blocks of an object move to the newest
+merged period that has the object. An asker may then get a block again, but misses none. Only when each object is in one
+period, and the record is still full, does it drop the oldest. ``change_record`` then names whole objects.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import TypeAlias
 
 WHOLE = -1
 """In place of a bitmap of blocks."""
 OFFSET_MAX = 16 << 20  # a change beyond this counts for the whole object, so that no bitmap is large
-OBJECTS_MAX = 1 << 18  # entries in all periods; with objects of 4 MiB they take up to 50 MiB
+OBJECTS_MAX = 1 << 18  # entries in all periods; with objects of 4 MiB they take up to 70 MiB
 PERIODS_MAX = 1 << 14
 PAGE = 4096  # entries in one period, and about as many in one answer
 
@@ -41,6 +44,7 @@ class _Period:
     number: int
     epoch: int
     changes: Changes = field(default_factory=dict)
+    room: int = 0  # of a merged one: the entries for which its dict has memory
 
 
 class BlockRecord:
@@ -48,6 +52,8 @@ class BlockRecord:
 
     def __init__(self, epoch: int) -> None:
         number = epoch << 32  # higher than all that an earlier record has handed out
+        self._merged: OrderedDict[int, _Period] = OrderedDict()  # by number; they are older than ``_periods``
+        self._merged_in: dict[int, _Period] = {}  # by oid
         self._periods: deque[_Period] = deque()
         self._open = _Period(number, epoch)
         self._size = 0
@@ -80,10 +86,30 @@ class BlockRecord:
         if last.changes:
             self._periods.append(last)
             self._size += len(last.changes)
-        while self._size > OBJECTS_MAX or len(self._periods) > PERIODS_MAX:
-            dropped = self._periods.popleft()
-            self._size -= len(dropped.changes)
-            self._missing, self.has_overflowed = _Period(dropped.number, dropped.epoch), True
+        while self._size > OBJECTS_MAX or len(self._merged) + len(self._periods) > PERIODS_MAX:
+            if self._periods:
+                self._merge(self._periods.popleft())
+            else:
+                self._drop()
+
+    def _merge(self, period: _Period) -> None:
+        for oid in period.changes:
+            if (earlier := self._merged_in.get(oid)) is not None:
+                period.changes[oid] |= earlier.changes.pop(oid)
+                self._size -= 1
+                if not earlier.changes:
+                    del self._merged[earlier.number]
+                elif earlier.room > 2 * len(earlier.changes):  # a dict does not shrink by itself
+                    earlier.changes, earlier.room = dict(earlier.changes), len(earlier.changes)
+            self._merged_in[oid] = period
+        self._merged[period.number], period.room = period, len(period.changes)
+
+    def _drop(self) -> None:
+        _, dropped = self._merged.popitem(last=False)
+        for oid in dropped.changes:
+            del self._merged_in[oid]
+        self._size -= len(dropped.changes)
+        self._missing, self.has_overflowed = _Period(dropped.number, dropped.epoch), True
 
     def page(self, since: int, after: int) -> tuple[Changes, int] | None:
         """The first changes that an asker lacks, and the number of their last period; ``None`` if some are not here.
@@ -94,7 +120,7 @@ class BlockRecord:
         if after < self._missing.number and since < self._missing.epoch:
             return None
         due: list[_Period] = []
-        for period in reversed(self._periods):
+        for period in chain(reversed(self._periods), reversed(self._merged.values())):
             if period.number <= after or period.epoch <= since:
                 break
             due.append(period)
