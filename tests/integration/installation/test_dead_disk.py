@@ -71,7 +71,7 @@ def test_a_guest_outlives_the_only_disk_of_its_host(hosts):
     with serving as mail:
         hosts.values["mail.example.org?"] = f"{mail.place}?"
         hosts.values["dog notify add 'mailto"] = "dog notify add --after 15 'mailto"
-        hosts.values["dog notify add --name chat"] = f"dog notify add --name chat <<<'mailto://{mail.place}?from=a@b.c'"
+        hosts.values["--name chat"] = f"--name chat <<<'mailto://{mail.place}?from=a@example.org&to=b@example.org'"
         hosts.follow(*blocks("monitoring.md", "## Messages"))
         assert {one["Subject"] for one in mail.received} == {"Sheepdog: test message"}
         mail.received.clear()
