@@ -208,6 +208,30 @@ def test_host_that_was_being_rebuilt():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_grace")
+def test_hosts_that_rebuild_another_keep_their_own_data():
+    """A recovery that has started again within its epoch, as after the removal of a host, is no loss of a disk."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(5, 3)
+        for number in range(5):
+            scene.sheep(number).state.recovery_disabled = True
+        await simulation.kill(4)
+        await trio.sleep(20)
+        for number in range(4):
+            scene.sheep(number).recovery.disks_changed()
+        await scene.write(b"2")
+        await trio.sleep(3)
+        await scene.crash()
+        await scene.start(0, 1, 2)
+
+        await simulation.settled()
+        assert await scene.read() == {b"2"}
+
+    run(scenario)
+
+
+@pytest.mark.slow
 def test_later_epoch_of_the_absent_host():
     """Hosts that stopped one after the other wait for the last one, which may have acknowledged writes alone."""
 

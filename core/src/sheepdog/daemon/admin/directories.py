@@ -64,7 +64,7 @@ class Directories:
     def _activity(self) -> Activity:
         stats, recovery, progress = self._stats, self._backend.recovery, self._notes.progress
         changes = stats.requests() - stats.gateway.reads - stats.peer.reads
-        incomplete = recovery.lacking and recovery.status().unfinished
+        incomplete = recovery.has_lost_disk and recovery.status().unfinished
         if progress.ctime != self._state.ctime:
             return Activity(changes, incomplete=incomplete)
         return Activity(changes, progress.clean_epoch, progress.lossy, incomplete)
