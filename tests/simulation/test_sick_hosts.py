@@ -4,9 +4,11 @@ import pytest
 import trio
 
 from sheepdog.daemon.cluster.sick_nodes import FLAPS, HOLD_S_FIRST
+from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, OFF, SERVE, SICK_HOSTS
 
 from .managing import api
+from .outages import survive_ends
 from .test_local_store import machines  # noqa: F401  a fixture
 from .test_vacancies import on_disk  # noqa: F401  a fixture
 
@@ -128,5 +130,43 @@ def test_a_flapping_host(on_disk):
         await disk.write_all()
         await until_sick(simulation, disk, False)
         await disk.check()
+
+    on_disk(scenario, hosts=3)
+
+
+@pytest.mark.slow
+def test_clean_restarts_are_no_flapping(on_disk, monkeypatch):
+    """An operator who tries settings restarts a node again and again."""
+    survive_ends(monkeypatch)
+
+    async def scenario(simulation, disk):
+        for _ in range(FLAPS + 1):
+            simulation.nodes[2].sheep.state.install(status=ClusterStatus.KILLED)
+            simulation.nodes[2].sheep.stop(0, "stopped")
+            await simulation.until(lambda: len(disk.state.members) == 2, "the next epoch")
+            await trio.sleep(3)
+            await simulation.kill(2)
+            await simulation.restart(2)
+            await trio.sleep(10)
+            assert len(disk.state.members) == 3 and not disk.state.ring.vacancies.sick
+
+    on_disk(scenario, hosts=3)
+
+
+@pytest.mark.slow
+def test_only_present_volumes_keep_a_host_in_service(on_disk):
+    """Health says why the host serves on, and it steps aside once the erasure-coded volume is deleted."""
+
+    async def scenario(simulation, disk):
+        await api(simulation, 0).create_volume("trial", 1 << 20, redundancy="2:1")
+        await disk.set(SICK_HOSTS, simulation.nodes[2].node.id.text.encode(), ASIDE)
+        await trio.sleep(10)
+        assert not disk.state.ring.vacancies.sick
+        assert "serves on: volumes need 3 other zones" in (await findings(simulation))["slow"]
+
+        await api(simulation, 0).delete_volume("trial")
+
+        await until_sick(simulation, disk)
+        assert "slow" not in await findings(simulation)
 
     on_disk(scenario, hosts=3)

@@ -279,7 +279,8 @@ class Sheep:
         self.sick_nodes = SickNodes(
             self.state, membership, self.backend, self.peers, Trials(self.state, self.peers, probes),
             lambda: max(self.peers.longest_wait_s(), watch.working_s() if watch else 0.0),
-            self.recovery.is_in_maintenance, clock, self.spawn,
+            self.recovery.is_in_maintenance, lambda node: self.directories.generations.reports.members.get(node),
+            clock, self.spawn,
         )  # fmt: skip
         self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
         self.standby_paths = StandbyPaths(self.state, probes, clock)
@@ -413,6 +414,7 @@ class Sheep:
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
             "symptoms": {node.text: str(symptom) for node, symptom in self.sick_nodes.symptoms().items()},
             "sick": self.sick_nodes.reasons(),
+            "serving_on": self.sick_nodes.serving_on(),
             "standby": self.state.ring.vacancies.is_idle(self.state.me.id) and bool(self.state.me.space),
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **(self.disk_manager.facts() if self.disk_manager is not None else {}),

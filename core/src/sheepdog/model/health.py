@@ -362,6 +362,10 @@ def _slow(facts: Facts) -> Iterator[Problem]:
     for name in sorted(texts.keys() - sick.keys())[:NAMED_MAX]:
         advice = f"check its disks, CPU and network; 'dog node drain {name}' empties it"
         yield Problem(HEALTHY, "slow", f"{name} is slow: {texts[name]}", advice)
+    unable = {name: why for _, health in _answers(facts) for name, why in health.get("serving_on", {}).items()}
+    for name in sorted(unable.keys() - sick.keys())[:NAMED_MAX]:
+        advice = f"it steps aside when that changes; 'dog cluster sick-hosts --auto {name}' withdraws the request"
+        yield Problem(HEALTHY, "slow", f"{name} is to step aside, but serves on: {unable[name]}", advice)
     for name, why in sorted(sick.items()):
         advice = f"repair it, and it returns by itself; 'dog cluster sick-hosts --serve {name}' makes it serve now"
         yield Cause(DEGRADED, "sick", f"{name} has stepped aside, and serves no replicas{why and ': '}{why}", advice)

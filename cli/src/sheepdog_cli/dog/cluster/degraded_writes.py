@@ -12,6 +12,7 @@ from sheepdog.model.hosts import nodes_of, split_host
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, OFF, ON, SERVE, SICK_HOSTS, Change
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.management import failing
+from sheepdog_cli.dog.node.health import health
 from sheepdog_cli.dog.node.hosts import host_address
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
@@ -60,13 +61,16 @@ def sick_hosts(
                 changes += [Change(SICK_HOSTS, name.encode(), text) for name in _names(session, host, known=not text)]
         management.change_settings(session.call, changes)
         overrides = _texts(session, SICK_HOSTS)
+        unable = health(session).get("serving_on", {}) if ASIDE in overrides.values() else {}
     is_on = overrides.pop("", ON) == ON
     if as_json:
         print_json({"on": is_on, "overrides": overrides})
         return
     needs = "" if has_effect or not is_on else ", once 'dog cluster degraded-writes on' allows it"
     lines = [f"Sick hosts {'step' if is_on else 'do not step'} aside{needs}."]
-    lines += [f"{name} {'stays aside' if text == ASIDE else 'always serves'}." for name, text in overrides.items()]
+    for name, text in overrides.items():
+        aside = f"is to step aside, but serves on: {unable[name]}" if name in unable else "stays aside"
+        lines.append(f"{name} {aside if text == ASIDE else 'always serves'}.")
     sys.stdout.write("".join(f"{line}\n" for line in lines))
 
 

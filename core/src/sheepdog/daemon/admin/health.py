@@ -118,6 +118,7 @@ class Health:
         ``sick``: node -> why it has stepped aside; ``standby``: this sheep has disks, and does not serve from them yet.
         ``hardware``: see ``model.drives``. ``grown``: path -> bytes of its device that its file system does not use.
         ``gateway``: it was started as one.
+        ``serving_on``: node -> why it cannot step aside for the operator.
         ``shortages``: each a ``Shortage`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
         sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in
         ``interfaces.Recovery``, and ``awaited``: the absent nodes for which all its remaining work waits -> for how

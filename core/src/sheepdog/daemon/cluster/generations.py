@@ -62,6 +62,7 @@ class Generations:
     def __post_init__(self) -> None:
         self.reports = HostReports(self._state, self.identity.record.ctime, self.identity.record.seen)
         self._ending = self.identity.record.ending
+        self._restarted = self._ending != CRASHED
         self._serving = False
         self._has_served = self._finished = False
         self._reported: tuple[int, Activity] | None = None  # the epoch and the activity as of the last report
@@ -93,6 +94,7 @@ class Generations:
             incomplete=identity.is_incomplete or self._state.lacks_disks,
             ending=self._ending,
             grace_s=self._resume_after_s,
+            restarted=self._restarted,
             awaits_disks=True,
             disk_given_up=identity.disk_given_up,
         )
@@ -124,6 +126,7 @@ class Generations:
         if self._serving and on_purpose and self._ending == CRASHED:
             self._ending = LEFT
             self._wake.set()
+        self._restarted &= not self._serving
         self._serving = False
 
     def _state_changed(self) -> None:

@@ -31,6 +31,7 @@ class Report:
     :param lossy_epoch: the host has lost some of what it stored up to this epoch.
     :param grace_s: its option ``--resume-after``; 0 without it. Release 1.3 has another key for it, so a cluster with
         both releases waits for all members: that release neither records its epochs nor looks at the records.
+    :param restarted: this is the first session of its process, and the process before was stopped in order.
     :param awaits_disks: its release knows that a member without its disks is not back yet (``Epochs.awaited``).
     :param disk_given_up: it joins with fewer disks than it had, which needs a new epoch.
     """
@@ -47,6 +48,7 @@ class Report:
     incomplete: bool = False
     ending: str = LEFT
     grace_s: int = 0
+    restarted: bool = False
     awaits_disks: bool = False
     disk_given_up: bool = False
 

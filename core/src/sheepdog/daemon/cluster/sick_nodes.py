@@ -3,7 +3,7 @@
 A sheep whose requests are slow for some seconds runs *trials*. In each, it times probes of the storage nodes, and
 compares them (``model.sickness``). If three in a row find the same node, it proposes an epoch in which that node is
 sick. The oldest healthy storage node then runs trials until the node has passed them for a time, which doubles with
-each relapse. A node that keeps leaving and joining steps aside in the same way. An idle cluster sends no probes.
+each relapse. A node that keeps failing and joining steps aside in the same way. An idle cluster sends no probes.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.host_reports import Report
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
@@ -23,9 +24,10 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.trials import Trials
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import SheepdogError
-from sheepdog.model.node import NodeId
+from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import ASIDE, OFF, SERVE, SICK_HOSTS
 from sheepdog.model.sickness import Symptom, obstacle
+from sheepdog.model.vdi_state import VdiState
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +68,7 @@ class SickNodes:
     _trials: Trials
     _waiting_s: Callable[[], float]
     _is_in_maintenance: Callable[[NodeId], bool]
+    _report_of: Callable[[NodeId], Report | None]
     _clock: Clock
     _spawn: Spawn
 
@@ -74,8 +77,10 @@ class SickNodes:
         self._sample_at_s = self._rest_until_s = -math.inf
         self._rest_s = REST_S_FIRST
         self._working = False
+        self._in_the_way = 0  # the vid of a volume whose erasure code has kept a node in service
         self._found: dict[NodeId, tuple[Symptom, float]] = {}  # with the time of the last trial
         self._records: dict[NodeId, _Record] = {}
+        self._gone: dict[NodeId, float] = {}  # when each has left
         self._departures: dict[NodeId, deque[float]] = {}
         self._membership.sequencer.register(SICK, self._apply)
         self._lacking: set[NodeId] = set()  # the members that have joined without their disks
@@ -94,6 +99,11 @@ class SickNodes:
         sick = sorted(self._state.ring.vacancies.sick)
         return {node.text: self._records[node].why if node in self._records else "" for node in sick}
 
+    def serving_on(self) -> dict[str, str]:
+        """Why each node serves that the operator has set aside."""
+        aside = (node.id for node in self._state.ring.storage if self._override(node.id) == ASIDE)
+        return {node.text: why for node in aside if (why := self._obstacle(node))}
+
     def _override(self, node: NodeId) -> str:
         """``ASIDE``, ``SERVE``, or empty if the trials decide."""
         settings = self._state.settings
@@ -102,7 +112,16 @@ class SickNodes:
     def _left(self, node: NodeId) -> None:
         lacked_disks, self._lacking = node in self._lacking, self._lacking - {node}
         if not self._is_in_maintenance(node) and not lacked_disks:  # such a node leaves to return with them
-            self._departures.setdefault(node, deque(maxlen=FLAPS)).append(self._clock.monotonic())
+            self._gone[node] = self._clock.monotonic()
+
+    def _count_returns(self, now_s: float) -> None:
+        """Only the report of a node that is back tells a failure from a restart by the operator."""
+        for node, left_s in tuple(self._gone.items()):
+            report = self._report_of(node)
+            if report is not None and not report.restarted:
+                self._departures.setdefault(node, deque(maxlen=FLAPS)).append(left_s)
+            if report is not None or now_s - left_s > FLAPS_S:
+                del self._gone[node]
 
     # ---- deciding
 
@@ -113,6 +132,7 @@ class SickNodes:
             return
         self._sample_at_s = now_s + SAMPLE_S
         self._samples.append(self._waiting_s() > SLOW_S)
+        self._count_returns(now_s)
         if self._working:
             return
         if self._is_judge() and (state.ring.vacancies.sick or self._proposals()):
@@ -185,7 +205,22 @@ class SickNodes:
         if any(one.zone != node.zone for one in away):
             return "a host of another zone does not serve"
         is_recovered = bool(away) or vacancies.is_idle(node_id) or self._backend.recovery.clean_epoch == state.epoch
-        return obstacle(node, serving, state.vdis.policies) if is_recovered else "the cluster is recovering"
+        return self._redundancy_obstacle(node, serving) if is_recovered else "the cluster is recovering"
+
+    def _redundancy_obstacle(self, node: Node, serving: Sequence[Node]) -> str | None:
+        """Only volumes whose objects may still be in use count. The one that was in the way last is tried first."""
+        table = self._state.vdis
+        reasons = {policy: obstacle(node, serving, [policy]) for policy in {0, *table.policies}}
+        if reasons[0] or not any(reasons.values()):
+            return reasons[0]
+
+        def why(one: VdiState | None) -> str | None:
+            is_in_use = one is not None and (not one.deleted or table.may_live_on(one.vid))
+            return reasons.get(one.copy_policy) if one is not None and is_in_use else None
+
+        if not why(table.get(self._in_the_way)):
+            self._in_the_way = next((one.vid for one in table.states() if why(one)), 0)
+        return why(table.get(self._in_the_way))
 
     async def _review(self) -> None:
         """Lets nodes step aside without a trial, and return after they have passed theirs."""
