@@ -122,14 +122,15 @@ BUGS = [
     bug("log_is_not_flushed", "a record that is not durable", slow=False),
     bug("packs_are_not_flushed", "a power cut"),
     bug("vote_is_not_stored", "has not stored that vote"),
-    bug("log_is_replayed_in_file_order", "the last", log_bytes=512 << 10, period_s=30.0, rounds=2),
+    bug("log_is_replayed_in_file_order", "the last", log_bytes=512 << 10, period_s=30.0, sequence="reboot"),
     bug("checkpoint_frees_before_checksums_are_flushed", "frees the records"),
     bug("large_overwrites_are_not_flushed", "a power cut"),
-    bug("snapshot_does_not_drain_writes", "is taken during"),
+    bug("snapshot_does_not_drain_writes", "is taken during", faults=("wrong_clock",)),
+    bug("classic_snapshot_does_not_drain_writes", "is taken during", faults=("wrong_clock",)),
     bug("entries_are_acknowledged_before_their_flush", "has not stored it", slow=False),
     bug("discards_are_not_recorded", "has not recorded", hosts=THREE, redundancies=("3",), sequence="reboot"),
     bug("degraded_writes_reach_one_replica", "acknowledged by 1 zones", hosts=(PLAIN,) * 4, sequence="reboot"),
-    bug("old_replica_is_taken", "serves", sequence="relay"),
+    bug("old_replica_is_taken", "serves", hosts=THREE, redundancies=("2:1",), sequence="relay"),
 ]
 
 

@@ -20,6 +20,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.cluster.formatting import make
 from sheepdog_cli.dog.session import Quit, Session
+from sheepdog_cli.dog.vdi import old_sheep
 from sheepdog_cli.sheep.setup import driver, voters
 
 from .absences import slow_logs
@@ -153,12 +154,23 @@ class Operator:
             with slow_logs(self._pick(self._storing()), 0.1) if self.random.random() < 0.5 else nullcontext():
                 self.world.burst(8)
                 sleep(self.random.uniform(0, 0.01))
+                if self.random.random() < 0.4:
+                    self._try_classic_snapshot(image)
                 self.insist(f"snapshot {image.export}", lambda: self.call("take_snapshot", image.volume, image.tag))
             image.taken = began, volume.history.now()
             self.world.snapshots.append(image)
             self.world.burst(4)
             if self.random.random() < 0.5:
                 read_image(self.world, image)
+
+    def _try_classic_snapshot(self, image):
+        """As QEMU's driver and earlier releases do it. The next command finds the snapshot, or takes it."""
+        self.world.note(f"classic snapshot {image.export}")
+        self.world.command_began.wake_all()
+        with suppress(SheepdogError, Quit), self._session(self._routes.choice(self.world.members())) as session:
+            inode = Inode.read(session.call, self.call("get_volume", image.volume).vid, header_only=True)
+            old_sheep.snapshot(session, inode, image.tag.encode())
+            kernel.marks["a classic snapshot"] += 1
 
     def clone(self):
         if len(self.world.volumes) < VOLUMES_MAX and (source := self._pick(self.world.snapshots)):
