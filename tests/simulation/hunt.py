@@ -99,6 +99,7 @@ def main(words):
     options, began_s = parse(words), time.monotonic()
     deadline_s = float("inf") if options.minutes is None else began_s + 60 * options.minutes
     count, failed, seen, reached = 0, [], Counter(), []
+    probes = Probes(options.plan.get("probed", ()))  # now, because the files may change during a long hunt
     with suppress(KeyboardInterrupt):
         for outcome in outcomes(options, deadline_s):
             show(outcome, options)
@@ -110,7 +111,7 @@ def main(words):
     for name in sorted(seen, key=lambda name: (not name.startswith(("shape", "fault", "command")), name)):
         print(f"{seen[name]:6} {name}")
     if reached:
-        print(*Probes(options.plan["probed"]).report(union(reached)), sep="\n")
+        print(*probes.report(union(reached)), sep="\n")
     rate = 60 * count / (time.monotonic() - began_s)
     print(f"{count} seeds, {rate:.1f} a minute; {len(failed)} failed", *failed)
     return 1 if failed or not count else 0
