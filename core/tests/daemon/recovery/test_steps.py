@@ -154,6 +154,19 @@ async def test_only_a_stale_version_is_revived(made, version, own):
     assert (await plane.recovery.finder.find_anywhere(1, REPLICA, plane.placer.placement(1), since=0)).own == own
 
 
+async def test_a_small_shard_comes_with_its_reservation(made, monkeypatch):
+    """The shards of a wide code take one request each, and the new ones must have their space too."""
+    plane, oid = made.sheep[0], made.object_on(1, 2)
+    made.put(1, oid, b"x")
+    monkeypatch.setattr(MemoryStore, "reserved", lambda *_, **__: True)
+
+    answer = await plane.recovery.finder.ask(
+        made.sheep[1].node.id, ShardKey(oid), plane.placer.placement(oid), 1, length=4096
+    )
+
+    assert answer.reserved
+
+
 # ---- catching up
 
 

@@ -113,17 +113,18 @@ class VersionServer:
         assert shards is not None and reader is not None, "asked of a sheep with a store"
         view = memoryview(new_buffer(length))  # not zeroed; the reply has only the bytes that were read
 
-        def work() -> tuple[memoryview, int, int, bool]:
-            count, version = reader.read(key, epoch, view, offset)
-            return view, count, version, count >= 0 and reader.vouched(key, version, offset, count)
+        def described(count: int, version: int) -> tuple[int, int, bool, bool]:
+            if count < 0:
+                return count, version, False, False
+            return count, version, reader.vouched(key, version, offset, count), reader.reserved(key, version)
 
-        def done(result: int, found: Any) -> None:  # Any: what work() returns
+        def done(result: int, found: Any) -> None:  # Any: what described() returns
             if result:
                 answer(result, None, b"")
                 return
-            view, count, version, vouched = found
+            count, version, vouched, reserved = found
             suspect = not length and version == LIVE and bool(shards.suspects((key,)))
-            variant = self._variant(key, version, vouched=vouched, suspect=suspect)
+            variant = self._variant(key, version, vouched=vouched, suspect=suspect, reserved=reserved)
             if count < 0:
                 answer(Result.NO_OBJ, None, variant)
             else:
@@ -133,9 +134,9 @@ class VersionServer:
         with suppress(SheepdogError):  # the worker thread meets the same error, and reports it
             cached = shards.store.try_read_into(key, view, offset_bytes=offset)
         if cached is not None:
-            done(0, (view, cached, LIVE, reader.vouched(key, LIVE, offset, cached)))
+            done(0, described(cached, LIVE))
         else:
-            shards.submit(work, done)
+            shards.submit(lambda: described(*reader.read(key, epoch, view, offset)), done)
 
     def _serve_held(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         shards, reader = self._shards, self._reader
