@@ -10,6 +10,7 @@ import pytest
 from guide_hosts import DISK_BYTES, ENVIRONMENT, HEALTHY, WAIT_S, bare_hosts
 
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog_cli.sheep.setup.files import marked
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -88,6 +89,13 @@ def test_every_command_checks_its_disk_first(hosts):
         assert "runs on this host, and stores its objects" in refusal(hosts, f"{there} {line}")
     refusal(hosts, f"{there} node md unplug -f /dev/sdb")
     assert hosts.has_image(1) and disks(hosts) == [own] and own in hosts.path(1, "/etc/fstab").read_text()
+
+
+def test_setup_resumes_on_the_disk_of_its_running_node(hosts):
+    own, config = start(hosts), hosts.path(1, "/etc/sheepdog/sheep.toml")
+    config.write_text(marked(config.read_text(), "init"))
+    assert b"Resuming" in hosts.run(1, "sheep init --yes --disk /dev/sdb").stdout
+    assert hosts.has_image(1) and disks(hosts) == own
 
 
 def test_a_working_disk_is_replaced_and_taken_out(hosts):

@@ -154,9 +154,10 @@ def _directory(text: str) -> str:
     return path
 
 
-def take_disks(given: Given, texts: Sequence[str], base: str) -> tuple[str, ...]:
+def take_disks(given: Given, texts: Sequence[str], base: str, node: str = "") -> tuple[str, ...]:
     """The directories of the disks. For a device that is its mount point, and ``given`` gets the device.
 
+    :param node: the address of the node, if an earlier run may have started it on these disks.
     :raises ConfigError: one cannot be used; a disk that is not mounted must not fill the one below.
     """
     disks = [os.path.realpath(path) if is_device(path) else path for path in map(take_path, texts)]
@@ -169,7 +170,7 @@ def take_disks(given: Given, texts: Sequence[str], base: str) -> tuple[str, ...]
             raise ConfigError(f"the disk {disk} is neither a directory nor a block device; correct --disk")
         if not os.path.isdir(os.path.dirname(disk)):
             raise ConfigError(f"there is no directory {os.path.dirname(disk)} for the disk {disk}; is it mounted?")
-    given.devices = list(check_disks([disk for disk in disks if not os.path.isdir(disk)], base).values())
+    given.devices = list(check_disks([disk for disk in disks if not os.path.isdir(disk)], base, node).values())
     mounted = {device.path: device.mount_point for device in given.devices}
     return tuple(mounted.get(disk, disk) for disk in disks)
 

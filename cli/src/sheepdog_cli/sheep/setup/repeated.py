@@ -28,10 +28,8 @@ def differences(given: Given, settings: Settings) -> Iterator[tuple[str, str]]:
         yield "zone", "the default zone" if settings.zone is None else f"the zone {settings.zone}"
     if "directory" in values and take_path(values["directory"]) != settings.directory:
         yield "directory", f"the directory {settings.directory}"
-    if (
-        given.disks
-        and take_disks(given, given.disks, store_path() if settings.processes else settings.directory) != disks
-    ):
+    base = store_path() if settings.processes else settings.directory
+    if given.disks and take_disks(given, given.disks, base, format_address(settings.address, settings.port)) != disks:
         yield "disk", f"the disks {', '.join(disks)}" if disks else "no separate disks"
     if not set(take_classes(given, disks or settings.bases)) <= set(settings.classes):
         yield "disk-class", f"the classes {', '.join(settings.classes)}" if settings.classes else "detected classes"
