@@ -125,7 +125,7 @@ class Hosts:
         self._set_up(host, "join", *["--witness"] * (host == self.witness), self.token)
 
     def _set_up(self, host: int, *words: str) -> str:
-        self._config(host).parent.mkdir(parents=True)
+        self.config(host).parent.mkdir(parents=True)
         place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
         disks = [word for disk in self.disks.get(host, ()) for word in ("--disk", str(disk.place))]
         output = self.must(host, "sheep", *words, "--yes", "--no-service", *place, *disks)
@@ -137,7 +137,7 @@ class Hosts:
     def start(self, host: int) -> None:
         """Starts the sheep of a host, and does not wait for it."""
         with (self._directory(host) / "stderr.log").open("ab") as log:
-            command = self._command(host, "sheep", "--foreground", "--config", str(self._config(host)))
+            command = self._command(host, "sheep", "--foreground", "--config", str(self.config(host)))
             child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
         self._children.append(child)
         self.pids[host] = child.pid
@@ -174,7 +174,7 @@ class Hosts:
     def run(self, host: int, *words: str, timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
         """Runs ``sheep`` or ``dog`` on a host. A command that takes too long ends with ``TIMED_OUT``."""
         command = self._command(host, *words)
-        environment = {**os.environ, "SHEEPDOG_CONFIG": str(self._config(host))}
+        environment = {**os.environ, "SHEEPDOG_CONFIG": str(self.config(host))}
         try:
             return subprocess.run(
                 command, env=environment, input="", capture_output=True, text=True, timeout=timeout_s, check=False
@@ -249,5 +249,5 @@ class Hosts:
     def _directory(self, host: int) -> Path:
         return self.base / f"host{host}"
 
-    def _config(self, host: int) -> Path:
+    def config(self, host: int) -> Path:
         return self._directory(host) / "etc" / "sheep.toml"

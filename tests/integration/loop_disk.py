@@ -61,17 +61,17 @@ class LoopDisk:
         :param whole: it has all its space at first.
         """
         self.place = place
-        self._image = image or place.with_name(f"{place.name}.ext4")
-        with self._image.open("wb") as image:
+        self.image = image or place.with_name(f"{place.name}.ext4")
+        with self.image.open("wb") as image:
             image.truncate(size)
         self._format()
         if whole:
-            with self._image.open("r+b") as image:
+            with self.image.open("r+b") as image:
                 os.posix_fallocate(image.fileno(), 0, size)
         place.mkdir(parents=True)
 
     def _format(self) -> None:
-        _run("mkfs.ext4", "-q", "-F", "-m", "0", str(self._image))
+        _run("mkfs.ext4", "-q", "-F", "-m", "0", str(self.image))
 
     def __enter__(self) -> LoopDisk:
         self.mount()
@@ -82,7 +82,7 @@ class LoopDisk:
 
     def mount(self) -> None:
         """The directory is the file system, in order."""
-        _run("mount", "-o", "loop", str(self._image), str(self.place))
+        _run("mount", "-o", "loop", str(self.image), str(self.place))
 
     def unmount(self) -> None:
         """The directory is an empty one."""
@@ -124,7 +124,7 @@ class LoopDisk:
             # A mount namespace that was made meanwhile keeps the broken file system alive on its loop device. That one
             # writes nothing any more, so the image can be mounted through another device.
             _run("umount", str(self.place))
-            attach = ("losetup", "--find", "--show", str(self._image))
+            attach = ("losetup", "--find", "--show", str(self.image))
             device = subprocess.run(attach, capture_output=True, text=True, check=True).stdout.strip()
             try:
                 _run("mount", device, str(self.place))
@@ -136,14 +136,14 @@ class SharingDisk(LoopDisk):
     """An XFS, whose files can share their blocks. It has 300 MB at least."""
 
     def _format(self) -> None:
-        _run("mkfs.xfs", "-q", "-m", "reflink=1", str(self._image))
+        _run("mkfs.xfs", "-q", "-m", "reflink=1", str(self.image))
 
 
 class BtrfsDisk(LoopDisk):
     """A btrfs, which never overwrites in place. It has 256 MB at least."""
 
     def _format(self) -> None:
-        _run("mkfs.btrfs", "-q", "-f", str(self._image))
+        _run("mkfs.btrfs", "-q", "-f", str(self.image))
 
 
 class ThinDisk(LoopDisk):
