@@ -65,6 +65,10 @@ CASES = [
     ),
     case("encrypted", ["volume encrypted"], hosts=TWO, redundancies=("2",), faults=("kill",), volume=ENCRYPTED),
     case(
+        "lost_disk", ["a node runs without its disks", "a node uses its disks again"],
+        hosts=(DATA_DISK, TWO_DISKS, DATA_DISK), redundancies=("2",), faults=("lost_disk",),
+    ),
+    case(
         "hanging_disk", ["a node leaves for a hanging disk"],
         hosts=TWO, redundancies=("2",), faults=("hanging_disk",),
     ),

@@ -202,3 +202,29 @@ async def test_one_thread_for_work_in_a_row():
                 workers.add(await executor.run(threading.get_ident))
 
             assert len(workers) == 1
+
+
+async def test_abandoned_work_ends_once():
+    """Work that hangs fails at once, and what waits behind it runs. Spared work keeps its thread and its result."""
+    release, started, seen = threading.Event(), [], []
+
+    def hang():
+        started.append(None)
+        return release.wait(60)
+
+    def spared():
+        return hang()
+
+    async with ThreadExecutor(2) as executor:
+        for name, work in (("hangs", hang), ("spared", spared), ("waits", int)):
+            executor.submit(work, lambda error, result, name=name: seen.append((name, error, result)))
+        await until(lambda: len(started) == 2, "both threads")
+        assert executor.stalled_s() > 0
+
+        executor.abandon(error := KeyError(), lambda work: work is spared)
+        await until(lambda: len(seen) == 2, "the abandoned and the waiting work")
+        assert executor.has_abandoned and not executor.stalled_s()
+        release.set()
+        await until(lambda: not executor.has_abandoned, "the end of the abandoned thread")
+
+    assert seen == [("hangs", error, None), ("waits", None, 0), ("spared", None, True)]
