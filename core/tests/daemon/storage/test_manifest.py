@@ -17,6 +17,7 @@ from sheepdog.daemon.recovery.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
+from sheepdog.daemon.storage.journal_files import JournalFile
 from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
@@ -327,4 +328,20 @@ def test_unreadable_notes_after_a_crash(host, monkeypatch):
     host.start()
 
     assert host.forgot
+    host.stop()
+
+
+def test_a_write_error_at_the_start(host, monkeypatch):
+    """The node names the file and ends. The next start finds the undo state, which it could not copy."""
+
+    def failing(*_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    host.write()
+    host.crash()
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match=r"cannot write .*strip_log.*Input/output"):
+        patch.setattr(JournalFile, "append", failing)
+        host.start()
+
+    assert 1 in host.start().first.small_writes.undo_left.marks and not host.stores.is_outdated
     host.stop()

@@ -73,7 +73,7 @@ class Journal:
         :param left: the state that the replay of the same files has found.
         :param flush_marks: makes recovery's marks durable.
         :param ends: the record of how far the files reach.
-        :raises ConfigError: the directory is missing, or has no space for them.
+        :raises ConfigError: the directory is missing or has no space for them, or its disk fails.
         """
         if not os.path.isdir(directory):
             raise ConfigError(f"the journal directory {directory} does not exist")
@@ -109,7 +109,11 @@ class Journal:
         paths = file_paths(directory, name)
         zeroed = name == JOURNAL  # the original may replay this journal
         self._files = [JournalFile(paths[left.first], size_bytes // 2, synced=synced, zeroed=zeroed)]
-        self._carry(self._files[0])  # before the other file, which has the same undo state, is overwritten
+        try:
+            self._carry(self._files[0])  # before the other file, which has the same undo state, is overwritten
+        except OSError as error:
+            self._files[0].close()
+            raise ConfigError(f"cannot write the journal file {paths[left.first]} ({error.strerror})") from error
         try:
             self._files.append(JournalFile(paths[1 - left.first], size_bytes // 2, synced=synced, zeroed=zeroed))
         except ConfigError:

@@ -288,12 +288,18 @@ def replay(
 
 
 def remove_replayed(directory: str, name: str, left: Left) -> None:
-    """Removes both files, the older one first: a replay of it alone would undo the changes of the newer one."""
+    """Removes both files, the older one first: a replay of it alone would undo the changes of the newer one.
+
+    :raises ConfigError: the disk fails.
+    """
     paths = file_paths(directory, name)
     for path in (paths[left.first], paths[1 - left.first]):
         if os.path.exists(path):
-            os.unlink(path)
-            sync_directory(directory)
+            try:
+                os.unlink(path)
+                sync_directory(directory)
+            except OSError as error:
+                raise ConfigError(f"cannot remove the journal file {path} ({error.strerror})") from error
 
 
 def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | None = None) -> list[JournalEntry]:
