@@ -72,6 +72,16 @@ CASES = [
         "hanging_disk", ["a node leaves for a hanging disk"],
         hosts=TWO, redundancies=("2",), faults=("hanging_disk",),
     ),
+    case(
+        "read_errors", ["a read meets a bad sector", "a read meets a passing error", "a read ends before an error"],
+        hosts=THREE, redundancies=("3",), faults=("bad_sectors", "read_errors"),
+    ),
+    case("short_reads", ["a read is short"], hosts=THREE, redundancies=("2:1",), faults=("short_reads",)),
+    case(
+        "failing_writes", ["a write fails", "a page of a failed flush is lost"],
+        hosts=TWO, redundancies=("2",), faults=("failing_writes",),
+    ),
+    case("bad_last_record", ["a write log is torn"], hosts=TWO, redundancies=("2",), faults=("bad_last_record",)),
     case("full_disk", ["a write finds the disk full"], hosts=THREE, redundancies=("2:1",), faults=("full_disk",)),
     case(
         "raft_snapshot", ["a leader sends its snapshot", "a silent member is dropped"],

@@ -3,6 +3,7 @@
 from sheepdog_cli.sheep.setup.files import RESUME_AFTER_S
 
 from . import limits
+from .disk_errors import DiskErrors
 from .hosts import PORT, RAFT_PORT
 from .lost_disks import LostDisks
 from .plan import FAULTS, WITNESS
@@ -10,14 +11,14 @@ from .system.kernel import Waiters, kernel, sleep
 from .system.network import network
 from .system.storage import FLUSH_S, PAGE
 
-DAMAGE = ("bad_bits", "missing_files")
+DAMAGE = ("bad_bits", "missing_files", "bad_sectors", "read_errors", "failing_writes", "bad_last_record")
 LOSSES = (*DAMAGE, "lost_disk")
-HARMLESS = ("outage", "wrong_clock")  # they expose no host
+HARMLESS = ("outage", "short_reads", "wrong_clock")  # they expose no host
 DURATIONS_S = (0.3, 1, 1, 3, 3, 7, 7, 12)  # the cluster drops a silent member after 5 s
 DAY_S = 86400
 
 
-class Faults(LostDisks):
+class Faults(DiskErrors, LostDisks):
     def __init__(self, world, chance):
         self.world, self.random = world, chance
 

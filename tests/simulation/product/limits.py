@@ -1,8 +1,8 @@
 """The one place that says which combinations of faults are not drawn, and which are judged more weakly.
 
-A host is *exposed* from the start of a fault until the cluster is healthy again, and after damage (bad bits or missing
-files) for the rest of the run. Wrong bytes are never excused. After each round, the cluster must heal and serve all
-data.
+A host is *exposed* from the start of a fault until the cluster is healthy again, and after damage (bad bits, missing
+files or disk errors) for the rest of the run. Wrong bytes are never excused. After each round, the cluster must heal
+and serve all data.
 
 What no release can promise:
 
@@ -16,14 +16,17 @@ What no release can promise:
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
 * Damage strikes only while the exposed hosts are within the tolerance, because it could otherwise hit the only replica
   of a write. After bad bits, other hosts may be absent beyond the tolerance. After missing files they may not, since a
-  node can still write to an open file that is gone.
+  node can still write to an open file that is gone, and neither after errors of a whole disk, which it may give up.
+* The last record of a log is damaged on purpose only after a power cut that tears nothing. If another host's record is
+  torn as well, nothing tells which of the two has the acknowledged write.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
-drawn without limit); io_uring and splicing; disks that return errors.
+drawn without limit); io_uring and splicing.
 """
 
 from sheepdog.daemon.recovery.fetch_loop import ROOM_RETRY_S
 
+from .hosts import BASE
 from .plan import WITNESS, WRITE_BACK
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
@@ -72,6 +75,11 @@ def may_damage(world, host, path, *, bit):
     if path.endswith(".pack"):
         return not bit or _choose(world, "checksums", "needed")
     return _choose(world, "checksums", "lost")
+
+
+def may_fail(world, host, path):
+    """As ``may_damage``, for errors of reads and writes, after which a node may give the file up."""
+    return path.startswith((BASE, "/srv/disk")) and may_damage(world, host, path, bit=False)
 
 
 def _choose(world, subject, choice):

@@ -15,6 +15,7 @@ from .system.kernel import kernel
 LOGGED = {
     "the write log is replayed": r"journal: replayed",
     "a damaged write log is given up": r"the node does not replay this log|the node replays only the data",
+    "a write log is torn": r"ends with a torn record",
     "a state file is restored": r"restoring it from",
     "a node leaves for a hanging disk": r"leaving the cluster for now",
     "a node runs without its disks": r"the node runs without its disks",

@@ -11,6 +11,7 @@ from sheepdog.errors import SheepdogError
 
 from .absences import Absences
 from .commands import Operator
+from .disk_errors import plug_failed_disks
 from .faults import Faults
 from .guests import read_image
 from .lost_disks import replace_damaged_disks
@@ -141,6 +142,7 @@ class Scenario:
                     self.operator.balance(world.members()[0])  # a host was away when another one joined
             if problems:
                 world.log(f"not healthy: {problems}")
+                plug_failed_disks(world, self.operator, problems)
                 sleep(1)
             return not problems and self._is_whole()
 

@@ -9,6 +9,7 @@ import io
 import os
 import stat as modes
 
+from . import errors
 from .kernel import kernel
 from .storage import PAGE, Directory, File, Link, error
 
@@ -39,6 +40,7 @@ class Descriptor:
     def __init__(self, inode, flags, path):
         self.inode, self.flags, self.path, self.position = inode, flags, path, 0
         self.process = kernel.current.process
+        self.has_error = False  # a flush through another descriptor has failed
         self.number = self.process.add(self)
         inode.opened += 1
 
@@ -154,7 +156,7 @@ def lock(number, operation):
 
 @call
 def pread(number, length, offset):
-    return _file(number).read(offset, length)
+    return _file(number).read(offset, errors.readable(descriptor(number), offset, length))
 
 
 def is_cached():
@@ -168,9 +170,12 @@ def preadv(number, buffers, offset, flags=0):
     count = 0
     for buffer in buffers:
         view = memoryview(buffer).cast("B")
-        data = _file(number).read(offset + count, len(view))
+        file, at = _file(number), offset + count
+        data = file.read(at, errors.readable(descriptor(number), at, len(view), waits=not flags))
         view[: len(data)] = data
         count += len(data)
+        if len(data) < len(view):
+            break
     return count
 
 
@@ -179,7 +184,7 @@ def pwrite(number, data, offset):
     opened, data = descriptor(number), bytes(data)
     if not opened.flags & os.O_ACCMODE:
         raise error(errno.EBADF)
-    opened.inode.write(offset, data, durable=bool(opened.flags & os.O_DSYNC))
+    errors.write(opened, offset, data, durable=bool(opened.flags & os.O_DSYNC))
     return len(data)
 
 
@@ -216,7 +221,7 @@ def lseek(number, offset, whence):
 
 @call
 def fsync(number):
-    find(number).flush()
+    errors.flush(descriptor(number))
 
 
 @call
@@ -396,8 +401,14 @@ def access(path, mode, **_):
 
 
 def _ignored(target, *_, **__):
-    """Owners, modes and advice have no effect."""
+    """Owners, modes and times have no effect."""
     find(target)
+
+
+@call
+def posix_fadvise(number, offset, length, advice):
+    if advice == os.POSIX_FADV_DONTNEED:
+        _file(number).evict()
 
 
 @call
@@ -429,7 +440,7 @@ def listxattr(target, *, follow_symlinks=True):
 
 CALLS |= {"fdatasync": fsync, "ftruncate": truncate, "remove": unlink, "replace": rename}
 CALLS |= {"fstat": stat, "lstat": stat, "fstatvfs": statvfs}
-CALLS |= dict.fromkeys(("chmod", "fchmod", "chown", "fchown", "utime", "posix_fadvise"), _ignored)
+CALLS |= dict.fromkeys(("chmod", "fchmod", "chown", "fchown", "utime"), _ignored)
 
 
 # ---- file objects
@@ -453,7 +464,7 @@ class RawFile(io.RawIOBase):
         return len(data)
 
     def readall(self):
-        return read(self._number, 1 << 40)
+        return b"".join(iter(lambda: read(self._number, 1 << 40), b""))
 
     def write(self, data):
         return write(self._number, data)

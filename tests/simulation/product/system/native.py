@@ -49,10 +49,17 @@ def _named(file, size=0):
         return None
 
 
+def _fills(file, buffer, offset):
+    try:
+        return files.preadv(file.fd, (buffer,), offset) == len(buffer)
+    except OSError:
+        return False
+
+
 def read_cached(file, buffer, offset, path_cache=None):
     if _named(file) is None:
         return False
-    return files.preadv(file.fd, (buffer,), offset) == len(buffer) if files.is_cached() else None
+    return _fills(file, buffer, offset) if files.is_cached() else None
 
 
 def write_cached(file, data, offset, path_cache=None):
@@ -61,7 +68,7 @@ def write_cached(file, data, offset, path_cache=None):
 
 def read_parts(parts, buffer, waits):
     return (waits or files.is_cached()) and all(
-        _named(file) is not None and files.preadv(file.fd, (memoryview(buffer)[begin:end],), offset) == end - begin
+        _named(file) is not None and _fills(file, memoryview(buffer)[begin:end], offset)
         for file, offset, begin, end in parts
     )
 

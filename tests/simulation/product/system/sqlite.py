@@ -14,7 +14,7 @@ from . import files
 from .kernel import kernel, sleep, wall_time
 
 BUSY, IOERR, NOT_FOUND, FULL, CANNOT_OPEN = 5, 10, 12, 13, 14
-SHORT_READ, NO_SHARED_MEMORY, ALREADY_DELETED = (IOERR | code << 8 for code in (2, 19, 23))
+SHORT_READ, NO_SHARED_MEMORY, ALREADY_DELETED, CORRUPT_FILE_SYSTEM = (IOERR | code << 8 for code in (2, 19, 23, 33))
 READ_WRITE, CREATE, DELETE_ON_CLOSE, JOURNALS = 2, 4, 8, 0x800 | 0x80000
 RESERVED, EXCLUSIVE = 2, 4
 SHM_UNLOCK, SHM_EXCLUSIVE = 1, 8
@@ -52,7 +52,12 @@ def _close(handle):
 
 
 def _read(handle, buffer, length, offset):
-    data = files.pread(handle.number, length, offset)
+    data = b""
+    try:
+        while len(data) < length and (more := files.pread(handle.number, length - len(data), offset + len(data))):
+            data += more
+    except OSError:
+        return CORRUPT_FILE_SYSTEM
     ctypes.memmove(buffer, data.ljust(length, b"\0"), length)
     return SHORT_READ if len(data) < length else 0
 

@@ -45,6 +45,7 @@ class FileSystem:
         self.hangs = None
         """``"device"``: flushes wait. ``"frozen"``: all changes wait too."""
         self.responding = Waiters()
+        self.troubles = []  # see ``errors``
         self.journal = []  # (number, directory, name, what the name led to before)
         self.root = Directory(self)
 
@@ -198,6 +199,8 @@ class File(Inode):
         super().__init__(system)
         self.pages = {}
         self.history = {}  # page -> (number, whether it made a hole, content before) of each unflushed change
+        self.unreadable = set()  # pages
+        self.unwritten = {}  # page -> what the disk has instead, because a flush has failed
 
     def read(self, offset, length):
         length, first, at = min(length, self.size - offset), offset // PAGE, offset % PAGE
@@ -216,7 +219,7 @@ class File(Inode):
 
     def read_durable(self):
         """The content that is left if a power cut loses all unflushed writes."""
-        pages = self.pages | {page: changes[0][2] for page, changes in self.history.items()}
+        pages = self.pages | self.unwritten | {page: changes[0][2] for page, changes in self.history.items()}
         return b"".join(pages.get(page) or ZEROS for page in range(max(pages, default=-1) + 1))[: self.durable_size]
 
     def allocate(self, begin, end):
@@ -250,7 +253,8 @@ class File(Inode):
             self.flushed(number, touched)
 
     def _replace(self, page, content, number, *, hole):
-        self.history.setdefault(page, []).append((number, hole, self.pages.get(page)))
+        self.history.setdefault(page, []).append((number, hole, self.unwritten.pop(page, self.pages.get(page))))
+        self.unreadable.discard(page)
         if content is None:
             del self.pages[page]
         else:
@@ -292,7 +296,15 @@ class File(Inode):
             if later := [one for one in self.history.pop(page, ()) if one[0] > number]:
                 self.history[page] = later
 
+    def evict(self):
+        """The page cache drops the pages of a failed flush."""
+        for page, content in self.unwritten.items():
+            kernel.marks["a page of a failed flush is lost"] += 1
+            self.pages[page] = content or ZEROS
+        self.unwritten = {}
+
     def lose_power(self, survival):
+        self.evict()
         first_lost, chance = super().lose_power(survival), kernel.random
         for page, changes in self.history.items():
             versions = [*(before for _, _, before in changes), self.pages.pop(page, None)]
