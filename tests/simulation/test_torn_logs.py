@@ -5,11 +5,40 @@ import os
 import pytest
 
 from sheepdog.model.ids import data_oid
+from sheepdog.model.ring import Ring
 from sheepdog.testing.simulation import simulate
+from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_store_packs import log_format
 
-from .outages import SIZE, Scene
+from .outages import OBJECTS, SIZE, Scene
 from .test_lost_logs import BLOCK, PACKS_END, PACKS_LOG, machines  # noqa: F401  a fixture
+
+
+async def lose_the_last_record(scene, machines, tmp_path, oid, victim):  # noqa: F811
+    """Writes a block, cuts the power, and starts only the victim."""
+    base = tmp_path / str(victim.number)
+    end = (base / PACKS_END).read_bytes()
+    await scene.simulation.client("guest").write(oid, SIZE, b"2" * BLOCK)  # a new one, so that no checksum differs
+    await scene.crash()
+
+    def damage():
+        (base / PACKS_END).write_bytes(end)
+        with open(base / PACKS_LOG, "r+b") as log:
+            os.pwrite(log.fileno(), b"rot", log_format.read_log(f"{base}/obj/packs").records[-1].at + 1000)
+
+    machines.damage = damage
+    await scene.start(victim.number)
+
+
+async def read_everywhere(scene, oid, victim):
+    """At once, and again after the recovery."""
+    client = scene.simulation.client("reader")
+    await scene.simulation.until(lambda: victim.sheep.state.serving, "the end of the outage")
+    for _ in range(2):
+        for client.gateway in sorted(range(len(scene.nodes)), key=lambda number: number != victim.number):
+            assert await client.read(oid, SIZE, BLOCK) == b"2" * BLOCK
+        await scene.simulation.settled()
+    assert not victim.notes.progress.unproven
 
 
 @pytest.mark.parametrize(("hosts", "crashes"), [(2, 1), (3, 1), (2, 2)])
@@ -17,35 +46,43 @@ def test_the_primary_does_not_undo_the_write(machines, tmp_path, hosts, crashes)
     """No read returns the old block, not even before the resync, or after another crash. Then the doubt ends."""
 
     async def scenario(simulation):
-        scene, client = await Scene(simulation).build(hosts, hosts), simulation.client("guest")
+        scene = await Scene(simulation).build(hosts, hosts)
         oid = data_oid(scene.vid, 0)
         primary = next(node for node in scene.nodes if node.sheep.placer.placement(oid).here)
-        base = tmp_path / str(primary.number)
-        end = (base / PACKS_END).read_bytes()
-        await client.write(oid, SIZE, b"2" * BLOCK)  # a new block, so the old replica fits its checksums
-        await scene.crash()
-
-        def damage():
-            (base / PACKS_END).write_bytes(end)
-            with open(base / PACKS_LOG, "r+b") as log:
-                os.pwrite(log.fileno(), b"rot", log_format.read_log(f"{base}/obj/packs").records[-1].at + 1000)
-
-        machines.damage = damage
-        await scene.start(primary.number)
+        await lose_the_last_record(scene, machines, tmp_path, oid, primary)
         if crashes > 1:
             machines.stores[primary.number].upkeep()
-            (base / PACKS_LOG).write_bytes((base / PACKS_LOG).read_bytes()[:BLOCK].ljust(1 << 20, b"\0"))
+            log = tmp_path / str(primary.number) / PACKS_LOG
+            log.write_bytes(log.read_bytes()[:BLOCK].ljust(1 << 20, b"\0"))  # later records have replaced the trace
             await scene.crash()
             await scene.start(primary.number)
         for node in scene.nodes:
             if node is not primary:
                 await simulation.restart(node.number)
-        await simulation.until(lambda: primary.sheep.state.serving, "the end of the outage")
 
-        for _ in range(2):
-            for client.gateway in sorted(range(hosts), key=lambda number: number != primary.number):
-                assert await client.read(oid, SIZE, BLOCK) == b"2" * BLOCK
-            await simulation.settled()
-        assert not primary.notes.progress.unproven
+        await read_everywhere(scene, oid, primary)
+
+    simulate(1, scenario, setup="init")
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_new_member_does_not_spread_the_loss(machines, tmp_path, place):  # noqa: F811
+    """It joins during the outage, and comes before or right after the victim among the object's nodes."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        scene.nodes.append(new := SimulatedSheep(simulation, 3))
+        ring = Ring(tuple(node.node for node in scene.nodes))
+        oids = (data_oid(scene.vid, index) for index in range(OBJECTS))
+        placer = scene.sheep(0).placer
+        oid = next(oid for oid in oids if [*placer.placement(oid).replica_nodes_in(ring)][place] == new.node.id)
+        victim = next(node for node in scene.nodes[:3] if node.sheep.placer.placement(oid).here)
+        await lose_the_last_record(scene, machines, tmp_path, oid, victim)
+        await scene.start(new.number)
+        for node in scene.nodes[:3]:
+            if node is not victim:
+                await simulation.restart(node.number)
+
+        await read_everywhere(scene, oid, victim)
 
     simulate(1, scenario, setup="init")

@@ -182,3 +182,32 @@ def test_an_older_copy_of_the_log_is_not_replayed(node, tmp_path):
     node.start()
 
     assert get(node.store, BUSY)[BLOCK : 2 * BLOCK] == b"z" * BLOCK
+
+
+@pytest.mark.parametrize("event", ["replay", "unlogged write", "stale"])
+def test_the_end_of_the_log_is_confirmed(node, monkeypatch, event):
+    """The last record is then the only trace of the change, and no replica could show that it was lost."""
+    shard, ends, fsync = ShardKey(key(1, 5).oid, 0), [], os.fsync
+
+    def record(fd):
+        if os.readlink(f"/proc/self/fd/{fd}").endswith("packs/log.end"):
+            ends.append(node.log.with_name("log.end").read_bytes())
+        fsync(fd)
+
+    node.start()
+    create(node.store, shard, BEFORE, durable=True)
+    change = CodedChange(Record(1 << 63 | 1, 1, 1, shard, ((0, BEFORE[:BLOCK]),), ()), 0, ((0, b"n" * BLOCK),))
+    assert node.store.log.write_coded([change]) == [None]
+    if event == "replay":
+        node.kill()
+    monkeypatch.setattr(os, "fsync", record)
+
+    if event == "replay":
+        node.start()
+    elif event == "unlogged write":
+        node.store.write(shard, b"w", offset_bytes=0, durable=False)
+    else:
+        node.store.retire(BUSY, 1)
+        node.store.sync_stale()
+
+    assert ends[-1] == node.log.with_name("log.end").read_bytes()

@@ -276,6 +276,12 @@ class OrderedCommits(BlockSharing, SelfChecking):
     def reclaim(self) -> None:
         """Does up to a second of background work, such as freeing the space of removed shards. One call at a time."""
 
+    def confirm_synced(self) -> None:
+        """From now on, the store notices if it loses a change that is durable now, even the last one (since API 1.5).
+
+        Core calls it before it gives up its own log entries for changes of erasure-coded shards.
+        """
+
     @abstractmethod
     def replaying(self) -> AbstractContextManager[None]:
         """Core replays its log inside this context. Those writes were acknowledged, so they may use the last space."""

@@ -191,6 +191,16 @@ class LoggedDisk(ABC):
             self._flush_intents(large)
         self.disk.refuse_if_lost()
 
+    def confirm_log(self) -> None:
+        """Flushes the end file, so that damage to the records so far cannot pass for an interrupted append."""
+        if self.durable:
+            with self._appending:
+                self._check()
+                try:
+                    self.log.confirm()
+                except OSError as error:
+                    raise self._log_trouble(error) from error
+
     def complete_writes(self, oid: int) -> None:
         """Flushes the object's large writes in flight, before a change that a crash must not keep without them."""
         if oid in self.intents:

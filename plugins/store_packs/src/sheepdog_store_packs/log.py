@@ -57,7 +57,7 @@ class WriteLog:
         self._file = self._open(self.path, os.O_DSYNC if self._synced else 0)
         self._end_file = self._open(f"{directory}/{END_FILE}", 0)
         self._capacity = max(0, os.fstat(self._file.fd).st_size - HEADER_BYTES) & -BLOCK_BYTES
-        self._tail = self._written = 0
+        self._tail = self._written = self._confirmed = 0
         self.position = Position(header.first - 1, 0)
         """The end of the last record."""
         if left is not None and left.records:
@@ -188,6 +188,11 @@ class WriteLog:
             self._write_end(durable=False)
         return True
 
+    def confirm(self) -> None:
+        """Makes the end file vouch durably for all records. No append may be running."""
+        if self._confirmed < self.position.number and not self.is_empty:
+            self._write_end(durable=True)
+
     def _write_end(self, *, durable: bool) -> None:
         def write() -> None:
             content = pack_end(self.header.salt, self.position.number)
@@ -202,6 +207,7 @@ class WriteLog:
         if durable:
             Reserve(self._directory).use(write)
             os.fsync(self._end_file.fd)
+            self._confirmed = self.position.number
         else:
             with suppress(OSError):
                 write()

@@ -324,6 +324,11 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
     def sync_stale(self) -> None:
         for disk in self._disks.open:
             disk.sync()
+        self.confirm_synced()  # or a shard that has missed changes could be live again
+
+    def confirm_synced(self) -> None:
+        for disk in self._disks.open:
+            disk.confirm_log()
 
     # ---- shared blocks
 

@@ -38,6 +38,7 @@ from sheepdog.daemon.recovery.peer_queries import (
 )
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.unchanged import changed_since
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -71,6 +72,7 @@ class Batches:
         executor: Executor,
         batcher: Batcher,
         ask: Ask,
+        unproven: UnprovenReplicas,
     ) -> None:
         self._state = state
         self._shards = shards
@@ -81,6 +83,7 @@ class Batches:
         self._executor = executor
         self._batcher = batcher
         self._ask = ask
+        self._unproven = unproven
 
     @property
     def usable(self) -> bool:
@@ -276,6 +279,7 @@ class Batches:
                 printer = Fingerprinter(keys[0].oid, self._state.ctime, query.field)
                 return (await self._executor.run(partial(closest, store, keys[0], printer)))._asdict()
             case ReplicasQuery():
+                changing.update(key for key in keys if key.oid in self._unproven)  # the asker fetches those one by one
                 found = await self._executor.run(partial(_read_some, store, query, changing))
                 return {"replicas": found, "busy": self._pace.busy_here()}
         raise InvalidParameters("this node cannot answer that question")

@@ -269,7 +269,11 @@ class Finder(Asker):
                 if removed >= older:
                     self.drop(answer.incoming)
                     return Found(removed=True)
-                if answer.content is not None and replica and epoch <= answer.version < LIVE and not is_deferred:
+                is_doubted = replica and epoch <= answer.version < LIVE and not is_deferred
+                if is_doubted and trouble is None and not found.corrupt:  # the only source need not send it twice
+                    skipped = state.me.id if skip_own and older == epoch else None
+                    is_doubted = any(other in present and other != skipped for _, other in turns[turn + 1 :])
+                if answer.content is not None and is_doubted:
                     self.drop(answer.incoming)
                     turns.append((position, node))  # this node is asked again after the others
                 elif answer.content is not None:

@@ -148,7 +148,8 @@ class Recovery:
         self.stale = index = StaleIndex(self._store)
         """The stale versions on this node."""
         reader = VersionReader(self._store, index) if shards is not None else None
-        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release)
+        unproven = UnprovenReplicas(shards, placer, shared.divergent)
+        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release, unproven)
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
         self.finder = finder = Finder(
@@ -186,11 +187,11 @@ class Recovery:
         self.batches: Batches | None = None
         self._marker: StaleMarker | None = None
         self._record: ChangeRecord | None = None
-        purger, unproven = None, UnprovenReplicas(shards, placer, shared.divergent)
+        purger = None
         if shards is not None:
             self._record = ChangeRecord(state, shards, shared, logs)
             if ask is not None:
-                self.batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask)
+                self.batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask, unproven)
             purger = Purger(state, shards, placer, executor, index, finder, shared, references, self.batches)
             self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
             self.resyncer = Resyncer(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeAlias
 
 import cbor2
@@ -13,6 +14,7 @@ from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -41,12 +43,14 @@ class VersionServer:
         shared: SharedState,
         busy: Callable[[], bool],
         release: Callable[[ShardKey, Callable[[int], None]], None],
+        unproven: UnprovenReplicas,
     ) -> None:
         """
         :param busy: returns whether clients are active on this node.
         :param release: marks a standby replica stale, and calls back with the result.
         """
         self._release = release
+        self._unproven = unproven
         self._state = state
         self._shards = shards
         self._reader = reader
@@ -66,6 +70,8 @@ class VersionServer:
         if shards.is_gated(key):
             answer(Result.NETWORK_ERROR, None, b"")
             return
+        if key.index == REPLICA and key.oid in self._unproven and request.data_length and request.tgt_epoch < LIVE:
+            answer = partial(_as_stale, answer, self._state.epoch)
         if key in self._shared.standby:
             self._release(
                 key, lambda result: answer(result, None, b"") if result else self._serve(key, request, answer)
@@ -215,3 +221,10 @@ class VersionServer:
             VERSION.pack(progress.clean_epoch, 0, 0, 0, 0, 0, 0),
             body if len(body) <= request.data_length else b"",
         )
+
+
+def _as_stale(answer: Answer, epoch: int, result: int, body: Any, variant: bytes) -> None:  # Any: as in Answer
+    """Answers with a live replica as with a stale one of this epoch."""
+    if variant and (fields := VERSION.unpack(variant))[0] == LIVE:
+        variant = VERSION.pack(epoch, *fields[1:])
+    answer(result, body, variant)

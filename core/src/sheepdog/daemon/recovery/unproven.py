@@ -2,10 +2,11 @@
 
 After a power loss, a last record that is not intact was almost always interrupted, and never acknowledged. But it may
 also have been acknowledged and then damaged, and the node cannot tell which objects it has changed. Its replicas are
-therefore *unproven*. That matters only where it is the primary, whose replica normally wins a resync:
+therefore *unproven*:
 
-* It serves no read of an object before it has resynced that object. Readers turn to the next replica meanwhile.
+* As the primary, it serves no read of an object before it has resynced that object. Readers turn to the next replica.
 * In that resync the next verified replica wins, so the readers see no change.
+* To a node that fetches the object, it presents its replica as stale in the current epoch, so that others come first.
 
 The other nodes have marked the objects of that record, and an epoch becomes clean only after their resync. That ends
 the doubt. A node that returns to a running cluster has none, because it marks stale whatever has changed lately.

@@ -184,7 +184,8 @@ class LocalStores:
     ) -> Journal | None:
         small_writes, thin = self._small_writes, self._is_thin()
         small_writes.replay(store, block_size_shift=shift, sparse=thin)
-        if thin:
+        if store.commits is not None:
+            store.commits.confirm_synced()
             mark(sorted(small_writes.left.tail))
         left, ends = Left(undo=small_writes.left.undo), self._journal_ends
         return start_journal(

@@ -187,7 +187,7 @@ class UndoLog(CodedLog):
         dropped = [journal.drop_undo(key) for key in keys] if gone else []
         logged = journal.mentioned(keys)
         if logged and self._log.synced:
-            self._checked.sync(logged)
+            self._sync_logged(logged)
         self._forget(journal, logged, commit=any(dropped))
 
     @staticmethod

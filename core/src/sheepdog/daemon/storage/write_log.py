@@ -73,11 +73,17 @@ class CodedLog:
 
     def _flush(self, keys: Iterable[ShardKey]) -> None:
         changes = {key: self._dirty.get(key) for key in keys}
-        self._checked.sync(changes)
+        self._sync_logged(changes)
         for key, change in changes.items():
             # Not before the flush: an exchange must not take the old content for durable.
             if change is not None and self._dirty.get(key) is change:
                 del self._dirty[key]
+
+    def _sync_logged(self, keys: Iterable[ShardKey]) -> None:
+        """Makes the changes of these shards durable without their entries in this log."""
+        self._checked.sync(keys)
+        if self._commits is not None:
+            self._commits.confirm_synced()
 
     def _leave(self, key: ShardKey) -> None:
         """Tells a replay to skip the earlier entries of the shard."""
@@ -207,7 +213,7 @@ class CodedLog:
         try:
             self._apply(change, durable=False)
             if not journaled or self._journal.failed:
-                self._checked.sync([key])
+                self._sync_logged([key])
                 self._leave(key)
         except StoreError as error:
             self._give_up(change)
