@@ -2,13 +2,14 @@
 
 import os
 import random
+import sqlite3
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from sheepdog.api import StoreOptions, Trust, sum_of
-from sheepdog.errors import ConfigError, ShardCorrupt, StoreDeviceError
+from sheepdog.errors import ConfigError, ShardCorrupt, StoreDamaged, StoreDeviceError
 from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import files, log_format, sheepdog_stopped_disk
@@ -272,6 +273,18 @@ def test_an_unreadable_index_is_not_replaced_without_consent(store, disk, sector
         thin_store(StoreOptions((str(disk),), before_loss=refuse))
 
     assert index.read_bytes() == damaged and not list(disk.glob("packs/damaged*"))
+
+
+def test_a_write_to_an_unreadable_block_of_the_index(store, disk, sectors):
+    """SQLite reports a failed write. The node writes a new index, and the disk stays in use."""
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode, index = sqlite3.SQLITE_IOERR_WRITE, store._disks.open[0].index
+    assert isinstance(index._trouble(error), StoreDeviceError)
+    sectors.spoil(disk / "packs/index.db-wal", 0)
+
+    assert isinstance(index._trouble(error), StoreDamaged)
+
+    assert store.integrity.repairing(lambda: get(store, ONE)) == DATA and not store.integrity.has_lost
 
 
 def test_any_damage_to_the_last_record_leaves_a_trace(outage):

@@ -21,7 +21,7 @@ from sheepdog.api import TYPE_BITS, Disk, StoreFull, StoreOptions, filesystem_of
 from sheepdog_store_packs import salvage
 from sheepdog_store_packs.changes import BlockChange, Kind
 from sheepdog_store_packs.constants import DIRECTORY_MODE
-from sheepdog_store_packs.index import Index
+from sheepdog_store_packs.index import Index, unreadable_file
 from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, lock_number
 from sheepdog_store_packs.layout_table import pack_row
 from sheepdog_store_packs.oid_filter import OidFilter
@@ -99,7 +99,7 @@ class PackDisk(OpenedDisk):
     def rewrite_index(self) -> None:
         """Replaces the index with a new database that has the trusted rows. The disk must be ``stopped``."""
         self.disk.check()
-        salvage.unreadable_file(self.directory)  # this drops SQLite's lock on the files, which are about to be replaced
+        unreadable_file(self.directory)  # waits for a passing error to end
         with self.index.inspected() as found:
             state = None if found is None else found.state()
             source = found if state is not None and state.commits == self._state.commits else None

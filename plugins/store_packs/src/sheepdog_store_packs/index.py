@@ -25,6 +25,7 @@ from sheepdog.api import (
     StoreDamaged,
     StoreDeviceError,
     StoreError,
+    file_io,
 )
 from sheepdog_store_packs import records
 from sheepdog_store_packs.alarm import Alarm
@@ -58,6 +59,19 @@ class Changes(NamedTuple):
     due: Mapping[int, int | None]
     packs: Mapping[int, Pack | None]
     state: State
+
+
+def unreadable_file(directory: str) -> str:
+    """A file of the index that has unreadable blocks, or nothing. SQLite reports those as it reports damage.
+
+    It waits for a passing error to end, and leaves the files in the page cache for the next attempt. It also drops
+    SQLite's lock on them, so the caller must be about to replace or close the database.
+    """
+    for path in (os.path.join(directory, FILE + suffix) for suffix in ("", LOG)):
+        with suppress(OSError):
+            if file_io.read_content(path).unreadable:
+                return path
+    return ""
 
 
 class Index:
@@ -109,6 +123,9 @@ class Index:
         code = getattr(error, "sqlite_errorcode", 0)
         if self._closed or code & 0xFF == sqlite3.SQLITE_BUSY:
             return StoreBusy(f"{self._path}: {error}")
+        # A write to a part of an unreadable block fails too, and a new file cures that.
+        if code == sqlite3.SQLITE_IOERR_WRITE and (path := unreadable_file(os.path.dirname(self._path))):
+            return self.damaged(f"{path} has blocks that cannot be read")
         if code & 0xFF == sqlite3.SQLITE_IOERR and code not in _UNREADABLE:
             return StoreDeviceError(f"disk {self._disk.path} failed: {self._path}: {error}", path=self._disk.path)
         return self.damaged(str(error) or "a length in it is absurd")

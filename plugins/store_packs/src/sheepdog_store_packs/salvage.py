@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, Reserve, file_io, is_inaccessible, remove_path, sync_directory
+from sheepdog.api import ConfigError, Reserve, is_inaccessible, remove_path, sync_directory
 from sheepdog_store_packs import inspection, log_format, records
 from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import full_as_oserror, open_database
-from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY
+from sheepdog_store_packs.index import FILE, LOG, SHARED_MEMORY, unreadable_file
 from sheepdog_store_packs.inspection import ERRORS, Inspection
 from sheepdog_store_packs.layout import Layout, lock_number
 from sheepdog_store_packs.records import FORMAT_IN_USE, Pack, Slot, State
@@ -81,18 +81,6 @@ def prepare(
     else:
         rewrite(directory, None, f"{path} is damaged: {fault}")
     return True
-
-
-def unreadable_file(directory: str) -> str:
-    """A file of the index that has unreadable blocks, or nothing. SQLite reports those as it reports damage.
-
-    It waits for a passing error to end, and leaves the files in the page cache for the next attempt.
-    """
-    for path in (os.path.join(directory, FILE + suffix) for suffix in ("", LOG)):
-        with suppress(OSError):
-            if file_io.read_content(path).unreadable:
-                return path
-    return ""
 
 
 def attempts(path: str) -> Iterator[AbstractContextManager[Inspection | None]]:
