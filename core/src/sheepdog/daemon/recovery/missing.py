@@ -236,6 +236,8 @@ class Missing:
         if not found.parts and found.corrupt and self._salvage and (shard := await self._salvage.fetch(oid, placement)):
             store_it = partial(self._writer.salvaged, key, shard.pack(), replace=False)
             return self._refusal(key, generation) or await result_of(self._batcher, store_it)
+        if not found.parts and found.corrupt and self._state.thin and not await self._references.referenced(oid):
+            return Result.NO_OBJ  # it was removed, and its corrupt version must not keep recovery from ending
         if not found.parts and found.doubtful and not found.corrupt and newest >= self._state.epoch:
             found = Found(version=newest, own=newest)  # it may lack writes, but no other node has the object
         elif not found.parts:
