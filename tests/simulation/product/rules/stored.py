@@ -8,6 +8,7 @@ import struct
 from array import array
 from collections import defaultdict
 from contextlib import closing, suppress
+from functools import cache
 
 from xxhash import xxh3_64_intdigest
 
@@ -15,7 +16,7 @@ from sheepdog.api import ShardKey
 from sheepdog.daemon.storage.undo_memory import CodedChange
 from sheepdog.errors import ProtocolError
 from sheepdog.model.journal_entry import UNIT_BYTES, JournalEntry, JournalKind, entry_bytes
-from sheepdog_store_packs import log_format, records
+from sheepdog_store_packs import log_format, records, salvage
 from sheepdog_store_packs.changes import Kind
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, position_of
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, layer_runs, spare_name
@@ -202,14 +203,21 @@ class StoredDisk:
         return None
 
 
+_wal_sums = cache(salvage._log_sums)
+
+
 def _rows(database, wal):
     image = bytearray(database.read_durable() if database else b"")
     frames, committed = wal.read_durable() if wal else b"", {}
     if len(frames) > _WAL_HEADER.size:
         (size, salt), pending = _WAL_HEADER.unpack_from(frames), {}
+        order, sums = ">" if frames[3] & 1 else "<", struct.unpack_from(">II", frames, 24)
         for at in range(_WAL_HEADER.size, len(frames) - _WAL_FRAME.size - size + 1, _WAL_FRAME.size + size):
             page, commits, its_salt = _WAL_FRAME.unpack_from(frames, at)
             if its_salt != salt or not page:
+                break
+            sums = _wal_sums(order, frames[at : at + 8] + frames[at + 24 : at + 24 + size], sums)
+            if sums != struct.unpack_from(">II", frames, at + 16):  # a power cut has torn it
                 break
             pending[page] = at + _WAL_FRAME.size
             if commits:
