@@ -100,7 +100,7 @@ class SickNodes:
         return {node.text: self._records[node].why if node in self._records else "" for node in sick}
 
     def serving_on(self) -> dict[str, str]:
-        """Why each node serves that the operator has set aside."""
+        """Why each node serves although the operator wants it to step aside."""
         aside = (node.id for node in self._state.ring.storage if self._override(node.id) == ASIDE)
         return {node.text: why for node in aside if (why := self._obstacle(node))}
 
