@@ -4,6 +4,7 @@ import hashlib
 import random
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -459,7 +460,7 @@ async def test_a_former_primary_does_not_repair_itself(scene, monkeypatch, by_sc
         with suppress(SheepdogError):
             await plane.repairs.compare(oid)
     else:
-        resyncer.resync(oid, lambda _: ended.set())
+        plane.gateway.primary.queues.enter(oid, partial(resyncer.resync, oid), lambda _: ended.set())
         await ended.wait()
 
     assert scene.stored(0, oid)[:512].count(b"n") == 512
