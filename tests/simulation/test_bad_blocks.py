@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.scrub.scrub import REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
@@ -262,19 +262,17 @@ def test_a_passing_read_error_of_the_only_replica(on_disk, monkeypatch):
 
 
 def test_a_bad_block_in_an_object_that_no_volume_needs(on_disk):
-    """A host returns with it, after the loss of a log with its removal. Recovery does not wait for an intact one."""
+    """A lost log has left a stale version of it. Recovery does not wait for an intact one."""
 
     async def scenario(simulation, disk):
         await api(simulation, 0).take_snapshot("disk", "old")
         disk.oid, store = disk.oid + 1, disk.stores[1].engine
         store.create(ShardKey(disk.oid), b"x" * BLOCK, offset_bytes=0, size_bytes=MiB, sparse=True, durable=True)
         disk.spoil(1, 0)
-        await simulation.kill(1)
-        Path(store._disks.open[0].log.path).unlink()
+        asker, holder = (node.sheep for node in simulation.nodes)
+        holder.recovery._saved._index.retire(ShardKey(disk.oid), holder.state.epoch)
 
-        await simulation.restart(1)
-
-        await simulation.settled()
-        assert await disk.health() == "healthy"
+        assert await asker.recovery.fetched(disk.oid, REPLICA) == Result.NO_OBJ
+        assert not asker.recovery.missing.in_vain
 
     on_disk(scenario, 2, "2")
