@@ -30,7 +30,7 @@ def parse(words):
     parser.add_argument("--count", metavar="N", type=int, default=100, help="draw so many mutations")
     parser.add_argument("--draw", metavar="TEXT", default="0", help="another text draws other mutations")
     parser.add_argument("--seeds", metavar="N", type=int, default=6, help="run so many seeds on each")
-    parser.add_argument("--seconds", metavar="N", type=float, default=8, help="run tests for so long on each")
+    parser.add_argument("--seconds", metavar="N", type=float, default=8, help="the CPU time of the tests for each")
     parser.add_argument("--again", action="store_true", help="repeat the mutations that have survived")
     parser.add_argument("--directory", type=Path, default=CHECKOUT / "build/mutations", help="keep the results there")
     return parser.parse_args(words)

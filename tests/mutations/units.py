@@ -48,16 +48,16 @@ class Units:
         self.items = {item.nodeid: item for item in items}
 
     def survey(self, path, probes):
-        """For each test of the file that passes, its seconds and the probes that it reaches."""
+        """For each test of the file that passes, its CPU time and the probes that it reaches."""
         items = [item for name, item in self.items.items() if name.startswith(f"{path}::")]
 
         def work():
             probes.install()
             found = {}
             for item, following in zip(items, [*items[1:], None], strict=False):
-                began_s, probes.reached[:] = time.monotonic(), bytes(len(probes.reached))
+                began_s, probes.reached[:] = time.process_time(), bytes(len(probes.reached))
                 if _passes(item, following):
-                    found[item.nodeid] = time.monotonic() - began_s, bytes(probes.reached)
+                    found[item.nodeid] = time.process_time() - began_s, bytes(probes.reached)
             return found
 
         return in_a_copy(work, 600) or {}

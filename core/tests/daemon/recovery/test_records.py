@@ -116,6 +116,8 @@ async def test_a_node_without_shards_follows_from_now_on():
 def test_no_standby_has_no_shards_to_lose():
     """A node that leaves without a standby does not begin its next one as lost."""
     standby = Standby(node_in(9, ring_of(range(4))))
+    standby.begin(NOWHERE, 4)
+    standby.end()
     standby.lose()
 
     assert not (standby.is_due or standby.is_lost or standby.keys_of(data_oid(VID, 0)))
