@@ -22,6 +22,7 @@ from .subjects import SOURCES, TESTS
 from .units import with_units
 
 SEEDS = range(40)  # of these, each mutation gets those that reach its line
+ALL_TESTS_S = 300  # for a mutation that would otherwise fail the run
 EXPLAINED = tomllib.loads(Path(__file__).with_name("explained.toml").read_text())
 
 
@@ -73,9 +74,9 @@ class Campaign:
         probe = self._probe_of(mutation)
         return sorted((seconds, name) for name, (seconds, reached) in surveyed.items() if reached[probe])
 
-    def _by_tests(self, mutation):
+    def _by_tests(self, mutation, limit_s):
         """Each file gets its turn, so that many quick tests of one do not take all the time."""
-        turns, ranked, chosen, left_s = Counter(), [], [], self._options.seconds
+        turns, ranked, chosen, left_s = Counter(), [], [], limit_s
         for seconds, name in self._reaching(self._tests, mutation):
             turns[path := name.partition("::")[0]] += seconds
             ranked.append((turns[path], seconds, name))
@@ -83,7 +84,7 @@ class Campaign:
             if left_s > 0:
                 chosen.append(name)
                 left_s -= seconds
-        return chosen and self._units.first_failure(mutation, chosen, 3 * self._options.seconds + 10)
+        return chosen and self._units.first_failure(mutation, chosen, 3 * (limit_s - left_s) + 10)
 
     def _by_seeds(self, mutation):
         """Two of each cluster at most, of which one has a sequence of faults."""
@@ -103,7 +104,9 @@ class Campaign:
         for mutation in self.draw():
             name = mutation.name
             if name not in known or (self._options.again and not known[name] and name not in EXPLAINED):
-                known[name] = self._by_tests(mutation) or self._by_seeds(mutation)
+                known[name] = self._by_tests(mutation, self._options.seconds) or self._by_seeds(mutation)
+                if not known[name] and name not in EXPLAINED:
+                    known[name] = self._by_tests(mutation, ALL_TESTS_S)
                 path.write_text(json.dumps(known, indent=1))
             results[name] = known[name]
             verdict = known[name] or (f"survives: {EXPLAINED[name]}" if name in EXPLAINED else "SURVIVES")

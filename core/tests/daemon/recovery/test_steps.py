@@ -55,15 +55,15 @@ async def test_a_handed_over_shard_was_valid_in_the_epoch_before(made):
     assert last_valid(ShardKey(oid)) == 4
 
 
-async def test_the_end_of_a_layout_makes_a_node_check_its_store(made):
-    """It may have filled a vacant position, although the members are the same as before."""
+@pytest.mark.parametrize(("vacant", "keeps"), [(0, False), (1, True)])
+async def test_a_node_checks_its_store_when_its_position_becomes_vacant(made, vacant, keeps):
+    """Its replicas miss writes from then on, although the members are the same as before."""
     plane, ring = made.sheep[0], made.rings[1]
     plane.state.flags |= ClusterFlag.THIN
-    layout = Ring(ring.nodes, ClassMap(vacancies=Vacancies(ring.nodes, frozenset([ring.nodes[1].id]))))
-    plane.state.vdis.schemes[1] = 2, 0, 22, 0
-    plane.recovery._marker._checked = 0, Ring(ring.nodes[1:], layout.classes)
+    vacancies = Vacancies(ring.storage, frozenset([made.sheep[vacant].node.id]))
+    plane.recovery._marker._checked = 0, ring
 
-    assert not plane.recovery._marker._keeps_all([Ring(ring.nodes[1:])])
+    assert plane.recovery._marker._keeps_all([Ring(ring.nodes, ClassMap(vacancies=vacancies))]) == keeps
 
 
 # ---- a returning node
@@ -207,3 +207,12 @@ async def test_a_standby_does_not_begin_twice(catch_up):
 
     assert await catch_up.begin()
     assert catch_up._behind == {1: 0b10}
+
+
+async def test_a_node_is_ready_when_its_standby_has_ended(made, catch_up):
+    """No further round would count down those that were left, so the layout would never end."""
+    assert not catch_up.is_ready
+
+    made.sheep[0].recovery.shared.standby.end()
+
+    assert catch_up.is_ready

@@ -209,3 +209,11 @@ def test_a_failed_flush_is_repeated_after_a_pause(node, monkeypatch):
     assert not node.work
     node.cache.tick(2 * DIRTY_S, lambda _: False)
     assert node.work
+
+
+def test_intents_that_end_within_a_slot(node):
+    """The whole slots of a file that was cut short still count."""
+    notes = Notes()
+    notes.write_intents(b"".join(word.to_bytes(8, "little") for word in (5, ONE.oid)) + b"\1")
+
+    assert WriteCache(node.cache._shards, notes, 100, 0.0).crashed == (ONE.oid,)
