@@ -151,3 +151,19 @@ def test_dead_late_and_pulled_disk(hosts: Hosts, machine: LinuxGuest) -> None:
     guest.does("read -P 2 0 64k")
     hosts.must(0, "dog", "vdi", "check", "--dry-run", "vm")
     assert machine.run("systemctl show --value -p NRestarts sheepdog").strip() == "0"
+
+
+def test_a_mounted_disk_grows(machine: LinuxGuest, tmp_path: Path) -> None:
+    """The step of ``dog node md grow`` that needs a privilege which some containers lack."""
+    (image := tmp_path / "disk").touch()
+    os.truncate(image, 64 << 20)
+    machine.boot(systemd=False)
+    machine.plug_disk(image)
+    machine.until("[ -e /dev/vdb ]")
+    machine.run("mkfs.ext4 -q /dev/vdb && mkdir /run/disk && mount -t ext4 /dev/vdb /run/disk")
+    machine._tell_qemu("block_resize disk1 256M")
+    machine.until("[ $(blockdev --getsize64 /dev/vdb) = $((256 << 20)) ]")
+
+    machine.run(f"{sys.executable} -c 'from sheepdog_cli import devices; devices.grow(\"/run/disk\")'")
+
+    assert int(machine.run("df --output=size -m /run/disk").split()[-1]) > 200

@@ -152,7 +152,7 @@ def test_mounts_go_with_their_disks(hosts):
 
     hosts.grow_disk(1, "sdb", 2 * DISK_BYTES)
     assert b"dog node md grow" in hosts.run(1, "dog cluster health").stdout
-    if not may_resize_mounted():  # the virtual machine of test_vm_disks.py may
+    if not may_resize_mounted():  # test_udev_host.py grows it in a virtual machine
         assert "Permission denied" in refusal(hosts, "dog node md grow")
         offline = f"umount {first} && e2fsck -fp /dev/sdb; resize2fs /dev/sdb && mount /dev/sdb {first}"
         hosts.run(1, f"systemctl stop sheepdog && {offline} && systemctl start sheepdog")
