@@ -90,6 +90,9 @@ class Reserve:
                     raise
 
 
+UNFLUSHED_MAX = 1 << 14  # writes of a ``NoteFile``; a node that never flushes keeps so many
+
+
 class NoteFile:
     """A file of fixed length that is written in place, without waiting for a disk.
 
@@ -108,6 +111,8 @@ class NoteFile:
         self._dirty = False
         self._flushing = threading.Lock()
         self._lost: OSError | None = None
+        self._unflushed: list[tuple[int, bytes]] = []  # the offset and the data of each write, as far as there is room
+        self._writes = self._flushed_writes = 0
         try:
             self._fd = self._reserve.use(lambda: open_or_replace(path, os.O_RDWR, 0o660))
         except OSError as error:
@@ -143,6 +148,9 @@ class NoteFile:
 
     def write(self, offset: int, data: bytes) -> bool:
         """Writes the data, and returns whether that succeeded. Consecutive failures are logged once."""
+        if self._writes - self._flushed_writes < UNFLUSHED_MAX:
+            self._unflushed += ((offset, data),)  # first, so that a repetition ends with this write
+        self._writes += 1
         try:
             try:
                 done = self._reserve.use(lambda: os.pwrite(self._fd, data, offset)) == len(data)
@@ -162,17 +170,27 @@ class NoteFile:
     def flush(self) -> None:
         """Makes all earlier writes durable. It costs nothing if there are none.
 
-        :raises StoreDeviceError: this flush or an earlier one has failed. All later ones fail too.
+        :raises StoreDeviceError: it has failed. The next call repeats the writes, which the kernel may have dropped.
         """
         with self._flushing:  # a thread that arrives during a flush must wait for its end
-            if self._dirty and self._lost is None:
-                self._dirty = False
+            if self._dirty or self._lost is not None:
+                self._dirty, writes = False, self._writes
                 try:
+                    if self._lost is not None:
+                        self._repeat_writes(self._lost)
                     os.fdatasync(self._fd)
                 except OSError as error:
-                    self._lost = error  # the next flush would succeed, although this one's data is lost
-        if self._lost is not None:
-            raise StoreDeviceError(f"flushing {self._path}: {self._lost.strerror}")
+                    self._lost = error
+                    raise StoreDeviceError(f"flushing {self._path}: {error.strerror}") from error
+                del self._unflushed[: writes - self._flushed_writes]
+                self._lost, self._flushed_writes = None, writes
+
+    def _repeat_writes(self, error: OSError) -> None:
+        if len(self._unflushed) < self._writes - self._flushed_writes:
+            raise error.with_traceback(None)  # some are forgotten
+        for offset, data in self._unflushed:  # also those that arrive meanwhile
+            if os.pwrite(self._fd, data, offset) < len(data):
+                raise error.with_traceback(None)
 
     def close(self) -> None:
         os.close(self._fd)

@@ -1,8 +1,12 @@
 """The files of notes that are flushed before the data."""
 
+import errno
 import os
 import threading
 
+import pytest
+
+from sheepdog.errors import StoreDeviceError
 from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.toolkit.reserve import NoteFile
 
@@ -45,4 +49,25 @@ def test_an_unreadable_block(tmp_path, monkeypatch):
 
     assert notes.read(4000, 8000) == b"n" * 96 + bytes(4096) + b"n" * 3808
     assert notes.write(4094, b"mark") and notes.read(4092, 8) == b"nnmark\0\0" and not sectors
+    notes.close()
+
+
+def test_the_flush_after_a_failed_one(tmp_path, monkeypatch):
+    """It writes again what the kernel has dropped, so the node works again when its disk does."""
+    notes = NoteFile(str(path := tmp_path / "notes"), 8)
+    notes.write(0, b"old note")
+    notes.flush()
+    notes.write(0, b"new")
+    notes.write(2, b"xt")
+
+    def drop(_):
+        path.write_bytes(b"old note")
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch, pytest.raises(StoreDeviceError):
+        patch.setattr(os, "fdatasync", drop)
+        notes.flush()
+    notes.flush()
+
+    assert path.read_bytes() == b"nextnote"
     notes.close()
