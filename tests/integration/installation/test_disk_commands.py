@@ -92,6 +92,7 @@ def test_every_command_checks_its_disk_first(hosts):
 
 
 def test_setup_resumes_on_the_disk_of_its_running_node(hosts):
+    """The node that an interrupted run has started does not count as another user of the device."""
     own, config = start(hosts), hosts.path(1, "/etc/sheepdog/sheep.toml")
     config.write_text(marked(config.read_text(), "init"))
     assert b"Resuming" in hosts.run(1, "sheep init --yes --disk /dev/sdb").stdout
