@@ -172,4 +172,4 @@ def test_mounts_go_with_their_disks(hosts):
     said = hosts.type(1, "sheep leave")
 
     assert first in said and second in said and mounted(hosts) == []
-    assert b"packs" in hosts.run(1, "debugfs -R ls /dev/sdc").stdout
+    assert b"sheepdog.id" in hosts.run(1, "debugfs -R ls /dev/sdc").stdout
