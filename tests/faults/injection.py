@@ -145,7 +145,7 @@ FAULTS: dict[str, Fault] = {
     ),
     "flap": Fault(_flap),
     "disk": Fault(_pull_disk, lambda *_: ()),
-    "diskhang": Fault(_hang_disk),  # a small write to a frozen file system blocks the event loop
+    "diskhang": Fault(_hang_disk, lambda *_: ()),
     "recovery": Fault(_during_recovery, _pair, failures=2),
     "everybody": Fault(_kill_everybody, lambda hosts, _: hosts.all),
 }
