@@ -21,6 +21,7 @@ from pathlib import Path
 import loop_disk
 import pytest
 from installing import CHECKOUT, ENVIRONMENT, Installation, copy_checkout, run
+from message_servers import web_server
 
 from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 from sheepdog.testing.processes import network
@@ -257,11 +258,20 @@ def use_map(site):
         assert "Traceback" not in said and re.search("no-such-volume|nbd", said), said
 
 
+def use_notify(site):
+    with site.wires.beside(0):
+        serving = web_server()
+    with serving as web:
+        site.run(0, f"dog notify add json://{web.place}/ && dog notify test && dog notify remove json")
+
+    assert [document["title"] for _, document in web.received] == ["Sheepdog: test message"]
+
+
 USES = {
     "nbd": use_nbd, "nvme": use_nvme, "rest": use_rest, "web": use_web, "metrics": use_metrics, "traces": use_traces,
     "http": use_http, "fuse mount umount": use_mount, "hosts": use_hosts, "moves": use_moves,
     "schedules": use_schedules, "trash": use_trash, "backup": use_backup, "vdi.mirror": use_mirror,
-    "vdi.map vdi.mapped vdi.unmap": use_map,
+    "vdi.map vdi.mapped vdi.unmap": use_map, "notify": use_notify,
 }  # fmt: skip
 
 
