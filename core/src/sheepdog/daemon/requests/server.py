@@ -29,7 +29,7 @@ class Server:
         self.dispatcher = dispatcher
         self.batcher = batcher
         self.state = dispatcher.state
-        self.connections: set[ClientConnection] = set()
+        self.connections: dict[ClientConnection, None] = {}  # a stop closes them in this order, as a seed needs
         self._wide: set[ClientConnection] = set()
         self.accepted = 0  # connections so far
 
@@ -37,7 +37,7 @@ class Server:
         """The receiver for a new connection."""
         self.accepted += 1
         connection = ClientConnection(self, channel)
-        self.connections.add(connection)
+        self.connections[connection] = None
         return connection
 
     def widen(self, connection: ClientConnection) -> None:
@@ -49,7 +49,7 @@ class Server:
     def closed(self, connection: ClientConnection) -> None:
         """Forgets a connection that has closed, and tells the listeners."""
         with self.batcher:
-            self.connections.discard(connection)
+            self.connections.pop(connection, None)
             self._wide.discard(connection)
             for tell in self.gone:
                 tell(connection)
