@@ -63,6 +63,10 @@ CASES = [
         "write_back", ["rule: a flushed write is durable", "standby replicas are given up"],
         hosts=THREE, redundancies=("3",), faults=("kill",), degraded_writes=True, volume=WRITE_BACK, rounds=2,
     ),
+    case(
+        "killed_cache", ["rule: a cached write outlives its process"],
+        hosts=TWO, redundancies=("2",), faults=("kill",), volume=WRITE_BACK, rounds=2,
+    ),
     case("encrypted", ["volume encrypted"], hosts=TWO, redundancies=("2",), faults=("kill",), volume=ENCRYPTED),
     case(
         "lost_disk", ["a node runs without its disks", "a node uses its disks again"],
@@ -144,6 +148,7 @@ BUGS = [
     bug("entries_are_acknowledged_before_their_flush", "has not stored it", slow=False),
     bug("discards_are_not_recorded", "has not recorded", hosts=THREE, redundancies=("3",), sequence="reboot"),
     bug("degraded_writes_reach_one_replica", "acknowledged by 1 zones", hosts=(PLAIN,) * 4, sequence="reboot"),
+    bug("cached_writes_die_with_their_process", "was killed", faults=("kill",), volume=WRITE_BACK, rounds=2),
     bug("old_replica_is_taken", "serves", hosts=THREE, redundancies=("2:1",), sequence="relay"),
 ]
 

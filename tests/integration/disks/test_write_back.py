@@ -60,8 +60,8 @@ def test_refusals(cluster):
     assert (modes(cluster, "coded"), modes(cluster, "other")) == (["write-through"], [])
 
 
-def test_flushed_writes_survive_a_crash(cluster):
-    """All sheep are killed with cached writes. Flushed ones are there, and the replicas agree."""
+def test_acknowledged_writes_survive_a_kill(cluster):
+    """All sheep are killed with cached writes. All of them are there, flushed or not, and the replicas agree."""
     cluster.dog("vdi", "create", "--write-back", "disk", "16M")
 
     def connect(index):
@@ -94,7 +94,7 @@ def test_flushed_writes_survive_a_crash(cluster):
     cluster.wait_recovered()
 
     with connect(2) as reader:
-        assert reader.read(0, 8192) == bytes([19]) * 4096 + b"f" * 4096
+        assert reader.read(0, 12288) == bytes([19]) * 4096 + b"f" * 4096 + b"u" * 4096
         assert reader.read(MiB, MiB) == bytes([19]) * MiB
     assert [sheep.log_since(0).count(b"may have lost unflushed writes") for sheep in cluster.sheep] == [1, 1, 1]
     cluster.dog("vdi", "check", "--dry-run", "disk")

@@ -95,7 +95,7 @@ class Machine(Host):
         self.disks = {"/": FileSystem(self, DISK_BYTES)}
         self.root = self.disks["/"].root
         self.removed = self.joined = False
-        self._outages = self._boots = 0
+        self._outages = self.boots = 0
         self._memory = FileSystem(self, 1 << 30, volatile=True)
         self._put("/dev/shm", self._memory.root)
         self.data_disks = [self.add_disk() for _ in range({DATA_DISK: 1, TWO_DISKS: 2, TWO_NODES: 1}.get(layout, 0))]
@@ -163,9 +163,9 @@ class Machine(Host):
             node.start()
 
     def _boot(self):
-        self._boots += 1
+        self.boots += 1
         self.powered, self.booted_s = True, kernel.now - 20
-        self.write("/proc/sys/kernel/random/boot_id", f"{self.name}-{self._boots}\n")
+        self.write("/proc/sys/kernel/random/boot_id", f"{self.name}-{self.boots}\n")
         self._list_mounts()
 
     def cut_power(self, survival):

@@ -11,6 +11,7 @@ from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.journal import DurableJournal
 from sheepdog_store_packs import log_format
 from sheepdog_store_packs.commits import LoggedDisk
+from sheepdog_store_packs.kept_writes import KeptWrites
 
 from ...mutations.editing import edit
 from .system import files
@@ -71,3 +72,7 @@ def old_replica_is_taken():
 
 def classic_snapshot_does_not_drain_writes():
     edit(Vdis._new_child, "confirm(drain_vid=working)", "confirm()")
+
+
+def cached_writes_die_with_their_process():
+    KeptWrites.add = lambda *_: True

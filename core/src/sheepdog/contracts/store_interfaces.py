@@ -361,6 +361,14 @@ class ChecksummedStore(OrderedCommits):
     def unmarked(self) -> Set[int]:
         """The objects that core must mark at the start: see ``cover_marks``. It includes interrupted changes."""
 
+    def keep(self, key: ShardKey, data: Buffer, offset: int) -> bool:
+        """Lets the write that was just made to this replica survive the process, without a flush (since API 1.5).
+
+        Core calls it for write-back volumes, before any other change of the replica. It never waits. If it returns
+        False, core syncs the write. A store that holds unsynced writes in its own memory must override it.
+        """
+        return True
+
     def by_disk(self, keys: Sequence[ShardKey]) -> list[Sequence[ShardKey]]:
         """Divides the keys into groups whose ``sync`` may run in parallel. There is at least one. Never waits."""
         return [keys]

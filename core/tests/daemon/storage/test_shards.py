@@ -54,7 +54,7 @@ def test_commit_follows_try_write(shards, workers):
     results = []
     assert [shards.try_write(key, 0, bytes(BLOCK)) for key in KEYS[:3]] == [0, 0, 0]
     shards.commit(KEYS[0], lambda result, _: results.append(result))
-    shards.commit_later(KEYS[1])
+    shards.keep(KEYS[1], 0, b"")
 
     with pytest.raises(AssertionError, match=rf"try_write of \[ShardKey\(oid={KEYS[2].oid}, index=-1\)\]"):
         workers.pop()()

@@ -27,6 +27,7 @@ from sheepdog_store_packs.changes import Batch, BlockChange, Kind, Pending
 from sheepdog_store_packs.constants import BUSY, PACKS
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Changes, Index
+from sheepdog_store_packs.kept_writes import KeptWrites
 from sheepdog_store_packs.layout import LIVE
 from sheepdog_store_packs.layout_table import LayoutTable, pack_row
 from sheepdog_store_packs.log import Position, WriteLog
@@ -68,6 +69,8 @@ class LoggedDisk(ABC):
         self._cleaning = False  # a thread makes a checkpoint
         self._stopped = self._closed = False
         self._unmarked = 0
+        self.kept: KeptWrites | None = None
+        """Exists while the disk takes the writes of write-back volumes."""
         self._reset()
 
     def _reset(self) -> None:
@@ -216,6 +219,8 @@ class LoggedDisk(ABC):
             known, unflushed = self.files.packs, pending.unflushed
             packs = {pack: known[pack].length for pack in pending.new.packs if pack in known}
             batch, pending.unflushed = pending.capture(packs, self.files.end), set()
+            if (kept := self.kept) is not None:
+                kept.appending(self.log.position.number + 1)
         if not (batch.blocks or batch.has_rows):
             return
         try:
@@ -233,6 +238,8 @@ class LoggedDisk(ABC):
         self._unapplied += batch.blocks
         with self.lock:
             pending.appended()
+            if kept is not None:
+                kept.appended()
 
     def _write_record(self, batch: Batch, unflushed: set[int], urgent: bool) -> None:
         if unflushed:

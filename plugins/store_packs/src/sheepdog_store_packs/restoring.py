@@ -32,7 +32,7 @@ from sheepdog.api import (
     is_full,
     is_inaccessible,
 )
-from sheepdog_store_packs import importing, log_format, replay, salvage
+from sheepdog_store_packs import importing, kept_writes, log_format, replay, salvage
 from sheepdog_store_packs.alarm import Alarm
 from sheepdog_store_packs.blocks import Blocks
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
@@ -41,6 +41,7 @@ from sheepdog_store_packs.constants import DIRECTORY_MODE, PACKS, block_count
 from sheepdog_store_packs.files import PackFiles, Unreadable
 from sheepdog_store_packs.importing import SavedRecords
 from sheepdog_store_packs.index import FILE, Index
+from sheepdog_store_packs.kept_writes import KeptWrites
 from sheepdog_store_packs.layout import Layout, runs_of
 from sheepdog_store_packs.log import WriteLog
 from sheepdog_store_packs.log_format import Header, LogContent, Record
@@ -110,6 +111,7 @@ class OpenedDisk(LoggedDisk):
         """The checksums of an earlier release, until they are imported."""
         self.unmarked: set[int] = set()
         """As in ``ChecksummedStore``."""
+        self._cannot_keep = False
         disk.check()
         _check_access(self.directory)
         try:
@@ -176,6 +178,7 @@ class OpenedDisk(LoggedDisk):
             self._open_checksums(left.header, valid=has_checksums)
             self._restore_blocks(left.records, rows, frees=not left.damage)
             self._open_log(left)
+            self._find_kept_writes(is_start=not self._stopped and left.header is not None and not left.damage)
         except OSError as error:
             raise self.disk.trouble(error, f"opening {self.directory}") from error
         if left.records:
@@ -308,6 +311,35 @@ class OpenedDisk(LoggedDisk):
         except OSError as error:
             raise self._log_trouble(error) from error
 
+    # ---- the writes of write-back volumes
+
+    def _find_kept_writes(self, *, is_start: bool) -> None:
+        """:param is_start: the log is as the former process has left it, and ``PackedStore`` repeats those writes."""
+        self._kept_path = kept_writes.path_for(self.directory)
+        self.kept = KeptWrites.find(
+            self._kept_path, self.log.header.salt if is_start else None, self.log.position.number
+        )
+
+    def begin_keeping(self) -> KeptWrites | None:
+        """Creates ``kept`` if that is possible. It touches no disk. The caller holds the lock."""
+        if not (self._cannot_keep or self._closed):
+            try:
+                self.kept = KeptWrites.create(self._kept_path, self.log.header.salt, self.log.position.number)
+            except OSError as error:
+                logger.warning(
+                    "write-back volumes wait for the disk: cannot create %s: %s", self._kept_path, error.strerror
+                )
+                self._cannot_keep = True
+        return self.kept
+
+    def end_keeping(self, *, if_idle: bool) -> None:
+        """Frees the memory of ``kept``. Without ``if_idle``, the log must have all changes."""
+        with self._appending, self.lock:
+            self._cannot_keep = False
+            if self.kept is not None and (not if_idle or self.kept.is_idle()):
+                self.kept.remove()
+                self.kept = None
+
     # ---- unknown checksums
 
     @property
@@ -357,6 +389,7 @@ class OpenedDisk(LoggedDisk):
             self.seal()
             if not self.log.is_empty:
                 raise StoreError(f"{self.log.path} keeps writes for which the disk has no space")
+            self.end_keeping(if_idle=False)
             if self._set_attribute(b"%d" % self._state.commits):  # otherwise the next start would void the side files
                 self.index.set_format(FORMAT)
             self._closed = True

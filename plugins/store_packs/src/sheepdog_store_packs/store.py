@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from sheepdog.api import (
+    REPLICA,
     Buffer,
     DiskInfo,
     DiskPlacement,
@@ -61,6 +62,22 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         self._unmarked = {oid for disk in self._disks.open for oid in disk.unmarked}
         self.integrity.repairing(self._disks.drop_doubles)
         self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
+        for disk in self._disks.open:
+            self._repeat_kept_writes(disk)
+
+    def _repeat_kept_writes(self, disk: PackDisk) -> None:
+        """Restores the cached writes of a killed process. The caller's intents name their objects."""
+        if disk.kept is None:
+            return
+        with self.replaying():
+            for oid, offset, data in disk.kept.left():
+                try:
+                    if (found := self._disks.find(Name(oid, REPLICA))) is not None and found.disk is disk:
+                        PackedStore.write(self, ShardKey(oid), data, offset_bytes=offset, durable=False)
+                except StoreError as error:
+                    logger.error("oid=%016x loses an unflushed write: %s", oid, error)
+        with suppress(StoreError):  # the writes stay held, and the next flush meets the error
+            disk.sync()
 
     @property
     def integrity(self) -> PackIntegrity:
@@ -275,6 +292,16 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
             disk.sync((oid,))
         return written
 
+    def keep(self, key: ShardKey, data: Buffer, offset: int) -> bool:
+        oid = key[0]
+        for disk in self._disks.open:
+            if (oid, REPLICA, LIVE) in disk.cache:
+                # The record of a large overwrite lacks its data, so it could not take the place of the copy.
+                with disk.lock:
+                    kept = None if oid in disk.intents else disk.kept or disk.begin_keeping()
+                    return kept is not None and kept.add(oid, offset, data)
+        return False
+
     def accept(self, key: ShardKey, digest: bytes) -> bool:
         with self._locked(name := Name(*key)) as (disk, layout):
             accepted = verifying.accept(disk, name, layout, digest)
@@ -448,6 +475,8 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         return any(any(disk.names(live=live)) for disk in disks for live in (True, False))
 
     def wipe(self) -> None:
+        for disk in self._disks.open:
+            disk.end_keeping(if_idle=False)
         self._disks.close()
         self._wipe_disks()
         self._exchanges = Exchanges(self._disks)
@@ -463,6 +492,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
             disk.seal()  # detects a failed writeback even if no client flushes
             self._disks.reclaimer(disk).run_due(self._disks.lineage.placement_oid)
             disk.renew_log()
+            disk.end_keeping(if_idle=True)
             disk.files.close_idle()
             disk.index.reserve.fill()
             disk.renew_filter()

@@ -8,6 +8,7 @@ only look: they change nothing, take no time and draw no random number. A damage
 from .acknowledgements import Acknowledgements
 from .files import Files
 from .healed import Healed
+from .kills import Kills
 from .packs import Packs
 from .raft import Raft
 from .replicas import Replicas
@@ -26,3 +27,4 @@ class Rules:
         Files(watch)
         self.now, self.acknowledgements = watch.now, Acknowledgements(watch, Replicas(watch))
         Snapshots(watch, self.acknowledgements)
+        Kills(watch, self.acknowledgements)

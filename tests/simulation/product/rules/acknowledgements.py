@@ -78,13 +78,14 @@ class Acknowledgements:
         promises = watch.promises.get(oid) or watch.promises.setdefault(oid, Promises(size))
         watch.unfinished[change] = request, running
         self._enter(request, change, promises, running.node.name)
+        data = bytes(request.data)
 
         def ended(result):
             if result or watch.promises.get(oid) is not promises:  # it has failed, or a removal has come between
                 watch.unfinished[change] = None, running
             elif request.cached:
                 watch.unfinished.pop(change, None)
-                change.epoch = request.epoch
+                change.epoch, change.data = request.epoch, data
                 self._cached[request.gateway.flushes].append((change, watch.now(), promises, request.placement))
                 self._check_notes(request, change, began_s)
             else:
@@ -223,9 +224,9 @@ class Acknowledgements:
                 is_missed = name == volume.encode() and since < change.began < until
                 assert not is_missed, f"a guest's flush succeeds, but no flush has covered {change.text}"
 
-    def cached_writes(self, vid):
+    def cached_writes(self, vid=None):
         """The change, the moment of its acknowledgement, the promises and the placement of each."""
-        return [one for writes in self._cached.values() for one in writes if vid_of(one[0].oid) == vid]
+        return [one for writes in self._cached.values() for one in writes if vid in (None, vid_of(one[0].oid))]
 
 
 def _is_marked(stored, oid):

@@ -25,6 +25,7 @@ class Change:
     ended: float = NEVER
     text: str = ""
     epoch: int = 0  # of its acknowledgement
+    data: bytes = b""  # only of a cached write
 
 
 class Candidate(NamedTuple):

@@ -6,6 +6,7 @@
 import errno
 import fcntl
 import io
+import mmap
 import os
 import stat as modes
 
@@ -217,6 +218,17 @@ def lseek(number, offset, whence):
     else:
         opened.position = offset + (0, opened.position, opened.inode.size)[whence]
     return opened.position
+
+
+def map_memory(number, length, *arguments, _real=mmap.mmap, **options):
+    """As ``mmap.mmap``. A mapped file must be in memory, and only its mappings see its content."""
+    if not is_simulated(number):
+        return _real(number, length, *arguments, **options)
+    file = _file(number)
+    assert file.system.volatile and length == file.size, "a disk can block a store into its mapping"
+    if not hasattr(file, "memory"):
+        file.memory = _real(-1, length)
+    return file.memory
 
 
 @call

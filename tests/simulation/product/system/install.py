@@ -6,6 +6,7 @@ import errno
 import fcntl
 import io
 import logging
+import mmap
 import os
 import random
 import select
@@ -84,6 +85,7 @@ def _replacements(seed):
     calls = {
         os: {"symlink": files.symlink, "urandom": entropy.randbytes},
         random: {"_urandom": entropy.randbytes},
+        mmap: {"mmap": files.map_memory},
         builtins: {"open": _open},
         io: {"open": _open},
         shutil: {"rmtree": files.rmtree},

@@ -206,8 +206,7 @@ class Primary:
                 (cache or shards).write(key, offset, data, stored)
                 continue
             placement.writes_well = True
-            if cache is not None:
-                cache.add(key, len(data))
+            if cache is not None and cache.add(key, offset, data):
                 fan.made_here()
             elif shards.durable:
                 shards.commit(key, fan.stored)

@@ -75,9 +75,7 @@ class Replica:
             result = None if held and key in held else shards.try_write(key, offset, data, file_check)
             if result == 0:
                 made.append(id_)
-                if cached and self._cache.accepts(key[0]):
-                    self._cache.add(key, len(data))
-                else:
+                if not (cached and self._cache.accepts(key[0]) and self._cache.add(key, offset, data)):
                     keys.append(key)
                 continue
             done = partial(respond, (id_,))

@@ -106,6 +106,8 @@ class LocalStore(ObjectStore):
         """Connects the parts from the bottom up, so that no thread sees a part that is newer than one below it."""
         self.engine = engine
         self._own = own = engine if isinstance(engine, ChecksummedStore) else None
+        self.checksummed = own
+        """The engine, if it has its own checksums and its own log."""
         if own is not None:
             self.checksums = None
         elif self.checksums is not None:

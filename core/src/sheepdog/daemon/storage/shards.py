@@ -248,6 +248,16 @@ class Shards(ShardQueues):
         work = partial(self.store.write, key, data, offset_bytes=offset, durable=False)
         self._change(key, work, done, (offset, len(data)))
 
+    def write_cached(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
+        """As ``write_unflushed``, with the result of ``keep`` as the value."""
+        store, own = self.store, self.store.checksummed
+
+        def work() -> bool:
+            store.write(key, data, offset_bytes=offset, durable=False)
+            return own is None or own.keep(key, data, offset)
+
+        self._change(key, work, done, (offset, len(data)))
+
     def _commit_change(self, key: ShardKey, done: Done, result: int, _: object) -> None:
         if result or not self.durable:
             done(result, None)
@@ -487,9 +497,16 @@ class Shards(ShardQueues):
         """As ``commit`` for several writes, one to each shard of ``keys``. ``done`` is called once."""
         self._commits.add(keys, done)
 
-    def commit_later(self, key: ShardKey) -> None:
-        """Is called in place of ``commit`` after a write that the write cache flushes itself."""
+    def keep(self, key: ShardKey, offset: int, data: Buffer) -> bool:
+        """Takes the place of ``commit`` after a ``try_write`` that the write cache flushes itself.
+
+        Returns whether the write survives the process. Otherwise ``commit`` has to follow.
+        """
+        own = self.store.checksummed  # any other engine has the write in the page cache
+        if own is not None and not own.keep(key, data, offset):
+            return False
         self._commits.expected.discard(key)
+        return True
 
     def _before_commit(self, creates: bool) -> None:
         """Flushes recovery's notes, on the thread of a group commit.

@@ -2,7 +2,7 @@
 
 A cached write goes into the store like any other, but its acknowledgement does not wait for the flush. The flush
 follows when a client asks for it, after ``DIRTY_S``, or when enough writes have collected. There is one cache for all
-volumes, as in a disk.
+volumes, as in a disk. Like that of a disk, it outlives the process (``ChecksummedStore.keep``), but not the power.
 
 A crash can keep a cached write on one replica and lose it on another. An object is therefore cached only while a
 durable *write intent* names it, and the intent is cleared only after the object has been flushed and idle for a while.
@@ -116,31 +116,34 @@ class WriteCache:
             self._save()
         return False
 
-    def add(self, key: ShardKey, length: int) -> None:
-        """Records an accepted write that is in the store, and is about to be acknowledged."""
+    def add(self, key: ShardKey, offset: int, data: Buffer, *, is_kept: bool = False) -> bool:
+        """Records an accepted write that is in the store. Returns False if the caller has to make it durable."""
         assert key[0] in self._used, f"a cached write of oid={key[0]:016x} has no durable intent"
-        self._shards.commit_later(key)
+        if not (is_kept or self._shards.keep(key, offset, data)):
+            return False
         if not self._dirty:
             self._dirty_since = self._now
         self._dirty[key] = None
-        self._dirty_bytes += max(length, WRITE_BYTES_MIN)
+        self._dirty_bytes += max(len(data), WRITE_BYTES_MIN)
         if self._dirty_bytes >= DIRTY_BYTES:
             self._sync()
+        return True
 
     def write(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """As ``Shards.write``, for an accepted write."""
         shards = self._shards
 
-        def written(result: int, _: object = None) -> None:
-            if not result:
-                self.add(key, len(data))
-            done(result, None)
+        def written(result: int, is_kept: object) -> None:
+            if result or (is_kept and self.add(key, offset, data, is_kept=True)):
+                done(result, None)
+            else:
+                shards.commit(key, done)
 
         result = shards.try_write(key, offset, data)
         if result is None:
-            shards.write_unflushed(key, offset, data, written)
+            shards.write_cached(key, offset, data, written)
         else:
-            written(result)
+            written(result, not result and shards.keep(key, offset, data))
 
     # ---- flushes
 
