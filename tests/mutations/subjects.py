@@ -9,14 +9,15 @@ def _files(directory, names, prefix=""):
     return tuple(f"{directory}/{prefix}{name}.py" for name in names.split())
 
 
-BRANCHES = (f"{DAEMON}/recovery/*.py", f"{DAEMON}/objects/*.py", f"{PACKS}/*.py", f"{RAFT}/*.py")
+BRANCHES = (f"{DAEMON}/recovery/**/*.py", f"{DAEMON}/objects/*.py", f"{PACKS}/*.py", f"{RAFT}/*.py")
 """``hunt --branches`` measures these."""
 SOURCES = (
     *_files(PACKS, "commits log replay"),
     *_files(f"{DAEMON}/storage", "group_commits shards write_cache"),
     *_files(f"{DAEMON}/objects", "divergent fanout flushes primary replica"),
     *_files(f"{DAEMON}/recovery", "block_record catch_up change_record change_sources completion fetch returning"),
-    *_files(f"{DAEMON}/recovery", "stale_marker standby unchanged"),
+    *_files(f"{DAEMON}/recovery", "stale_marker standby state unchanged"),
+    *_files(f"{DAEMON}/recovery/decide", "coverage newest validity"),
     *_files(RAFT, "journal"),
 )
 """They decide on flushes, on acknowledgements, and on which replica is current."""
@@ -27,7 +28,7 @@ TESTS = (
     *_files("core/tests/daemon/objects", "data_path data_path_faults discards held_writes outcomes", "test_"),
     *_files("core/tests/daemon/objects", "write_batches", "test_"),
     *_files("core/tests/daemon/recovery", "block_record recovery recovery_elsewhere returned_strips", "test_"),
-    *_files("core/tests/daemon/recovery", "records steps unchecked_shards", "test_"),
+    *_files("core/tests/daemon/recovery", "decisions records state steps unchecked_shards", "test_"),
     *_files("tests/simulation", "catch_up interrupted_writes rare_branches returning stale_versions", "test_"),
     *_files("tests/simulation", "vacancies write_back", "test_"),
 )

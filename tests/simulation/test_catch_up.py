@@ -44,7 +44,7 @@ def test_a_long_rebuild_leaves_little_for_the_last_round(on_disk, monkeypatch):
     last_one, go_on = [], trio.Event()
 
     async def fetch_slowly(missing, key):
-        if missing._shared.standby.takes(key) and not last_one:
+        if missing._shared.takes(key) and not last_one:
             last_one.append(key.oid)
             await go_on.wait()
         return await fetch(missing, key)

@@ -9,7 +9,8 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.attempts import Operation
-from sheepdog.daemon.recovery.fetch import Finder, Found
+from sheepdog.daemon.recovery.decide.answers import Found
+from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.resyncer import Resyncer
 from sheepdog.daemon.requests.connection import ClientConnection
@@ -167,7 +168,7 @@ def test_holder_that_missed_a_change(monkeypatch):
         await simulation.until(lambda: len(primary.sheep.state.members) == 3, "the others to go on")
         await trio.sleep(1)
 
-        with reaching(Finder, "_walk", returns=lambda found: found.parts.keys() == {0, 2}):
+        with reaching(Finder, "find", returns=lambda found: found.parts.keys() == {0, 2}):
             await victim.start()
             await simulation.until(lambda: len(primary.sheep.state.members) == 4, "its return")
             assert victim.sheep.recovery.stale.newest(ShardKey(one.oid, 1))

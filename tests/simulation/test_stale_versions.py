@@ -111,11 +111,11 @@ def test_making_room_keeps_objects_that_no_map_names_yet():
 
 def stall_checks(monkeypatch, node, after=0):
     """The present process of the node finishes only so many more checks of its store against new rings."""
-    its, left, returning = node.sheep.recovery._marker, iter(range(after)), node.sheep.recovery._returning
+    its, left, replicas = node.sheep.recovery._marker, iter(range(after)), node.sheep.recovery.shared.replicas
     retire = its.retire
 
     async def slow(last_valid):
-        if not returning.fresh:
+        if not replicas.is_sifted:
             await (trio.sleep_forever() if next(left, None) is None else trio.sleep(10))
         await retire(last_valid)
 

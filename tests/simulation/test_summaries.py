@@ -167,13 +167,18 @@ def test_record_that_was_lost():
 @pytest.mark.slow
 def test_planted_trust_in_a_new_record(monkeypatch):
     """The test notices a node that answers for epochs that it has not recorded."""
-    answer = ChangeRecord.answer
+    answer, collect, nodes = ChangeRecord.answer, ChangeRecord._collect, set()
+
+    def noting(record):
+        nodes.update((node.id.text, node.zone) for node in record._state.ring.storage)
+        collect(record)
 
     def trusting(record, question):
-        return answer(record, question) | {"changed": {}, "nodes": [], "redundant": True}
+        return answer(record, question) | {"changed": {}, "nodes": sorted(nodes), "redundant": True}
 
+    monkeypatch.setattr(ChangeRecord, "_collect", noting)
     monkeypatch.setattr(ChangeRecord, "answer", trusting)
-    monkeypatch.setattr(unchanged, "_covers", lambda *_, **__: True)
+    monkeypatch.setattr(unchanged, "covers", lambda *_, **__: True)
     with pytest.raises(SimulationFailed, match=r"differs|outdated"):
         simulate(1, overlapping_absences, setup="init")
 

@@ -29,9 +29,19 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.errors import InvalidParameters
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
+
+
+async def _not_understood(node, query):
+    """The planes have no census, and answer as a release without these queries does."""
+    raise InvalidParameters("unknown question of a census")
+
+
+async def _no_inspections(oid, placement):
+    return {}
 
 
 class Plane:
@@ -70,7 +80,7 @@ class Plane:
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, executor, clock, self.batcher, spawn, lambda: self.gateway,
             ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch), notes=notes,
-            divergent=self.divergent,
+            divergent=self.divergent, ask=_not_understood, inspect_all=_no_inspections,
         )  # fmt: skip
         self.server = Server(self.dispatcher, self.batcher, self.divergent.abandon, None)
         self.path = path = DataPath(

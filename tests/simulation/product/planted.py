@@ -4,7 +4,7 @@ import os
 
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.recovery.fetch import Finder
+from sheepdog.daemon.recovery.decide import newest
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model import ring
 from sheepdog_cluster_raft import transport
@@ -67,7 +67,7 @@ def degraded_writes_reach_one_replica():
 
 def old_replica_is_taken():
     """The search continues in older epochs while all nodes of a newer one are absent."""
-    edit(Finder._walk, "if replica_nodes and not proved:", "if False:")
+    edit(newest._Walk.steps, "if not is_unchanged and", "if False and")
 
 
 def classic_snapshot_does_not_drain_writes():

@@ -56,7 +56,6 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
-from sheepdog.daemon.recovery.removals import nodes_removed
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
@@ -78,6 +77,7 @@ from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -219,14 +219,18 @@ class Sheep:
             parts.notes, lambda oid, done: self.data_path.resync_scheduler.spread(oid, done)
         )
         inspector = Inspector(self.state, shards, self.peers, store_executor)
+        stored = shards or Shards(  # to recovery, a gateway is a node whose disks never come
+            LocalStore(AbsentStore()), store_executor, self.batcher, clock, self.spawn, parts.notes, ShardObservers(),
+            durable=False,
+        )  # fmt: skip
         self.recovery: Recovery = Recovery(
-            self.state, shards, self.placer, self.peers, store_executor, clock, self.batcher, self.spawn,
+            self.state, stored, self.placer, self.peers, store_executor, clock, self.batcher, self.spawn,
             lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
             ask=lambda node, query: self.control.censuses.ask(node, query.pack()), divergent=self.divergent,
-            inspect_all=inspector.inspect_all, logs=self._applied_logs,
+            inspect_all=inspector.inspect_all, logs=self._applied_logs, is_gateway=shards is None,
         )  # fmt: skip
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
@@ -269,9 +273,7 @@ class Sheep:
             self.state, parts.driver, self.dispatcher, self, services, self.spawn, data, options
         )
         membership, settings = self.control.membership, self.control.settings
-        settings.follow(
-            REMOVED, lambda _: nodes_removed(self.recovery, self.state, map(os.fsdecode, settings.of(REMOVED)))
-        )
+        settings.follow(REMOVED, lambda _: self.recovery.nodes_removed(map(os.fsdecode, settings.of(REMOVED))))
         watch = parts.disk_watch
         probes = Probes(
             self.state, self.peers, self.dispatcher, watch.flush_all if watch else None, self.stats.requests

@@ -30,7 +30,7 @@ async def test_the_next_epoch_begins_at_once() -> None:
         raise TransportError("nobody is there")
 
     state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead), vacancies=NO_VACANCIES))
-    lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None)
+    lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None, None, None)
 
     with anyio.fail_after(30):
         assert await lister.others() is None

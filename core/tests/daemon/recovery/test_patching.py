@@ -156,7 +156,9 @@ async def test_whole_shards_are_the_fallback(make_store, monkeypatch, moved, tro
             ask = Asker.ask_ranges
 
             async def spoilt(*given):
-                return (await ask(*given))[::-1]
+                answer = await ask(*given)
+                answer.content = answer.content[::-1]
+                return answer
 
             monkeypatch.setattr(Asker, "ask_ranges", spoilt)
         moved.clear()

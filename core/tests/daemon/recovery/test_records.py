@@ -9,7 +9,7 @@ from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.change_record import ChangeRecord
 from sheepdog.daemon.recovery.change_sources import ChangeSources
 from sheepdog.daemon.recovery.peer_queries import ChangesQuery
-from sheepdog.daemon.recovery.standby import NOWHERE, Standby
+from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import data_oid, inode_oid
@@ -40,7 +40,7 @@ def node_in(epoch, ring, number=0):
 
 def record_of(*rings):
     """Of a node that has been a member from epoch 5 on."""
-    state = node_in(4, NOWHERE)
+    state = node_in(4, Ring(()))
     shards = SimpleNamespace(changed=set(), written=None, changing=list)
     record = ChangeRecord(state, shards, SimpleNamespace(divergent=DivergentObjects(), standby=()), tuple)
     for epoch, ring in enumerate(rings, 5):
@@ -113,20 +113,10 @@ async def test_a_node_without_shards_follows_from_now_on():
 # ---- standby shards
 
 
-def test_no_standby_has_no_shards_to_lose():
-    """A node that leaves without a standby does not begin its next one as lost."""
-    standby = Standby(node_in(9, ring_of(range(4))))
-    standby.begin(NOWHERE, 4)
-    standby.end()
-    standby.lose()
-
-    assert not (standby.is_due or standby.is_lost or standby.keys_of(data_oid(VID, 0)))
-
-
 def test_only_data_objects_are_on_standby():
     """Inodes follow the members at once, so the node serves them."""
     standby = Standby(node_in(9, ring_of(range(4), vacant=[3]), 3))
-    standby.begin(NOWHERE, 4)
+    standby.begin(None, 4)
 
     assert ShardKey(data_oid(VID, 0)) in standby and ShardKey(inode_oid(VID)) not in standby
 
@@ -138,6 +128,6 @@ def test_an_idle_node_keeps_its_standby_when_another_position_becomes_vacant():
     standby.begin(ring, 4)
 
     state.install(epoch=10, ring=ring_of((0, 1, 2, 4), vacant=[3]))
-    assert not standby.is_due
+    assert standby.lasts()
     state.install(epoch=11, ring=ring_of((0, 1, 2, 4)))
-    assert standby.is_due
+    assert not standby.lasts()

@@ -40,7 +40,10 @@ def year(maps):
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
     return ReferenceChecker(
-        state, SharedState(state, Notes(), DivergentObjects(), wildcard=False), nullcontext(), lambda: maps
+        state,
+        SharedState(state, None, Notes(), DivergentObjects(), wildcard=False, is_gateway=True),
+        nullcontext(),
+        lambda: maps,
     )
 
 

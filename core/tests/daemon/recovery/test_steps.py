@@ -6,10 +6,8 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.recovery.asking import Answer
 from sheepdog.daemon.recovery.catch_up import CatchUp
-from sheepdog.daemon.recovery.fetch import Found
-from sheepdog.daemon.recovery.versions import LIVE
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import vid_of
@@ -36,15 +34,6 @@ async def made():
 
 
 # ---- the gate
-
-
-async def test_the_gate_opens_when_nothing_is_left_to_check(made):
-    """That is so after a node has marked all its shards stale, and when a standby ends after the last check."""
-    plane = made.sheep[0]
-    for end in (plane.recovery._marker.clear, plane.recovery._marker.standby_ended):
-        plane.shards.gate = lambda _: True
-        end()
-        assert not plane.shards.is_gated(ShardKey(1))
 
 
 async def test_a_handed_over_shard_was_valid_in_the_epoch_before(made):
@@ -125,20 +114,9 @@ async def test_a_corrupt_replica_ends_the_search(made):
     async def ask(node, key, placement, epoch):
         return Answer(None, 2, corrupt=True) if node == nodes[1].id else Answer(b"old" if epoch == 1 else None, 1)
 
-    found = await plane.recovery.finder.find(1, plane.placer.placement(1), 1, 0, skip_own=False, ask=ask)
+    found = await plane.recovery.finder.find(1, plane.placer.placement(1), 1, skip_own=False, ask=ask)
 
     assert found.corrupt and not found.parts
-
-
-async def test_enough_shards_end_the_search(made):
-    """A second walk would add the shards of nodes that have been absent, which may lack a write."""
-    plane = made.sheep[0]
-    finder = plane.recovery.finder
-    finder._walk = AsyncMock(return_value=Found({0: b"a", 1: b"b"}, passed_over=True))
-
-    await finder.find(1, plane.placer.placement(1), 2, 0, skip_own=False)
-
-    assert finder._walk.await_count == 1
 
 
 @pytest.mark.parametrize(("version", "own"), [(1, 1), (LIVE, 0)])
@@ -188,6 +166,7 @@ def catch_up(made):
         recovery._passes,
         *others,
     )
+    recovery.shared.replicas.enter()
     one.keep(1, 1, (), 3)
     one._behind[1] = 0b10
     return one

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
@@ -98,14 +99,16 @@ class Allowance:
         self._rate = rate
 
 
+@dataclass(eq=False, repr=False)
 class Allowances:
     """Polls the allowances of the members, on a recovering node."""
 
-    def __init__(self, state: SheepState, clock: Clock, ask: Ask | None, spawn: Spawn) -> None:
-        self._state = state
-        self._clock = clock
-        self._ask = ask
-        self._spawn = spawn
+    _state: SheepState
+    _clock: Clock
+    _ask: Ask
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
         self._heard: dict[NodeId, tuple[int, float]] = {}  # the rate, and the time of the answer
         self._lowest = RATE_FIRST
         self._ask_at = 0.0
@@ -114,30 +117,30 @@ class Allowances:
     def lowest(self) -> int:
         """The lowest rate in the latest answers. Starts a new poll if one is due. Older releases do not answer."""
         now = self._clock.monotonic()
-        if self._ask is not None and now >= self._ask_at:
+        if now >= self._ask_at:
             self._ask_at = float("inf")
             self._heard = {node: heard for node, heard in self._heard.items() if now - heard[1] < HEARD_S}
             self._choose()
-            self._spawn(self._ask_some, self._ask)
+            self._spawn(self._ask_some)
         return self._lowest
 
     def _choose(self) -> None:
         self._lowest = min((rate for rate, _ in self._heard.values()), default=RATE_FIRST)
 
-    async def _ask_some(self, ask: Ask) -> None:
+    async def _ask_some(self) -> None:
         members = [node.id for node in self._state.ring.nodes]
         self._turn += ASKED_AT_ONCE
         nodes = [members[(self._turn + at) % len(members)] for at in range(min(ASKED_AT_ONCE, len(members)))]
         nodes += sorted((node for node in members if node in self._heard), key=self._heard.__getitem__)[:1]
         try:
             with anyio.move_on_after(IDLE_S):
-                await each({node: partial(self._hear, ask, node) for node in nodes})
+                await each({node: partial(self._hear, node) for node in nodes})
         finally:
             self._ask_at = self._clock.monotonic() + STEP_S
 
-    async def _hear(self, ask: Ask, node: NodeId) -> None:
+    async def _hear(self, node: NodeId) -> None:
         with suppress(SheepdogError):
-            if rate := messages.integer(await ask(node, AllowanceQuery()), "rate"):
+            if rate := messages.integer(await self._ask(node, AllowanceQuery()), "rate"):
                 self._heard[node] = max(rate, RATE_MIN), self._clock.monotonic()
             else:
                 self._heard.pop(node, None)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeAlias
 
@@ -17,11 +16,12 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import differences, fingerprints
-from sheepdog.daemon.recovery.bad_blocks import BadBlocks
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.patch import Patch, Run, placed
 from sheepdog.daemon.recovery.shard_writer import PieceWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
+from sheepdog.daemon.recovery.versions import SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
@@ -53,27 +53,6 @@ class NotUnderstood(SheepdogError):
     """A node cannot list fingerprints or bad blocks, because of its release or store, or a missing C extension."""
 
 
-@dataclass(slots=True)
-class Answer:
-    content: Buffer | None
-    version: int
-    lossy: int = 0
-    removed: int = 0
-    corrupt: bool = False  # the node has the shard, but it fails its checksums
-    vouched: bool = True
-    incoming: Incoming | None = None  # holds the content if that was received into the store
-    encoded: bool = False  # the content is the body that WITHOUT_ZEROS or BLOCK_HASHES has asked for
-    reserved: bool = False  # the shard's space is preallocated, in a thin cluster
-    sums: array[int] | None = None  # the block checksums of the whole content, if this node has computed them
-    suspect: bool = False  # no bytes were asked for, and the node knows of damage (``Shards.suspects``)
-    bad: BadBlocks = field(default_factory=dict)  # the blocks that the content lacks, if ``salvage`` has asked
-
-    @property
-    def is_intact(self) -> bool:
-        """Whether the node has a live shard, and knows of no damage to it."""
-        return self.version == LIVE and not (self.corrupt or self.suspect)
-
-
 def require_checked(shards: Shards, key: ShardKey) -> None:
     """Applies the gate of ``Shards`` for a caller that reads a local shard directly from the store.
 
@@ -83,27 +62,20 @@ def require_checked(shards: Shards, key: ShardKey) -> None:
         raise TransportError(f"oid={key.oid:016x} may be outdated on this node")
 
 
+@dataclass(eq=False, repr=False)
 class Asker:
     """Reads shards from single nodes, on behalf of a recovering node."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        peers: PeerPool,
-        executor: Executor,
-        reader: VersionReader | None,
-        shared: SharedState,
-        pace: Pace,
-        shards: Shards | None,
-    ) -> None:
-        self._state = state
-        self._peers = peers
-        self._executor = executor
-        self._reader = reader
-        self._shared = shared
-        self._pace = pace
+    _state: SheepState
+    _peers: PeerPool
+    _executor: Executor
+    _reader: VersionReader
+    _shared: SharedState
+    _pace: Pace
+    _shards: Shards
+
+    def __post_init__(self) -> None:
         self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
-        self._shards = shards
 
     def _lossy(self) -> int:
         """The last epoch from which the local store may have lost shards."""
@@ -169,11 +141,11 @@ class Asker:
         return answer
 
     async def ask_ranges(
-        self, node: NodeId, key: ShardKey, placement: Placement, version: int, runs: Sequence[tuple[int, int]]
-    ) -> Buffer | None:
-        """The concatenated ranges (begin, end) of that version; ``None`` if it cannot be read any more."""
+        self, node: NodeId, key: ShardKey, placement: Placement, version: int, runs: Sequence[Run]
+    ) -> Answer:
+        """The concatenated ranges of that version. The answer has no content if that cannot be read any more."""
         epoch, pace, left = self._state.epoch, self._pace, deque(runs)
-        data = bytearray()
+        data, vouched = bytearray(), True
         while left:
             counted, room = await pace.wait_turn(key.oid), pace.piece_bytes(key.oid)
             try:
@@ -184,11 +156,12 @@ class Asker:
                     else:
                         answer = await self._ask_piece(node, key, placement, version, begin, end - begin)
                     if answer.content is None or answer.version != version or len(answer.content) != end - begin:
-                        return None
+                        return replace(answer, content=None)
                     data += answer.content
+                    vouched = vouched and answer.vouched
             finally:
                 pace.over(counted)
-        return data
+        return Answer(data, version, vouched=vouched)
 
     async def _ask_differences(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, base: Base
@@ -197,7 +170,7 @@ class Asker:
 
         A local block with the listed hash is as good as one that was read when the source made the list.
         """
-        epoch, pace = self._state.epoch, self._pace
+        epoch = self._state.epoch
         try:
             content = await self._executor.run(base)
         except (ObjectNotFound, ShardCorrupt):
@@ -211,24 +184,13 @@ class Asker:
         plan = await self._executor.run(partial(differences.plan, content, first.content, towards_listed=True))
         if plan is None:
             return None
-        whole = memoryview(content)
-        for begin, end in plan.zeros:
-            whole[begin:end] = bytes(end - begin)
-        runs = deque(plan.runs)
-        while runs:
-            counted, room = await pace.wait_turn(key.oid), pace.piece_bytes(key.oid)
-            try:
-                for begin, end in _take(runs, room):
-                    self._still(epoch)
-                    answer = await self._ask_into(node, key, placement, older, begin, whole[begin:end])
-                    if answer.corrupt:
-                        return answer
-                    if answer.content is None or answer.version != first.version or len(answer.content) < end - begin:
-                        raise TransportError(f"node {node.text} moved oid={key.oid:016x} while it was read")
-                    first.vouched = first.vouched and answer.vouched
-            finally:
-                pace.over(counted)
-        first.content, first.encoded = whole, False
+        self._still(epoch)
+        if (rest := await self.ask_ranges(node, key, placement, first.version, plan.runs)).corrupt:
+            return rest
+        if rest.content is None:
+            raise TransportError(f"node {node.text} moved oid={key.oid:016x} while it was read")
+        first.content = Patch(length, placed(rest.content, plan.runs), plan.zeros, lambda: content).content()
+        first.vouched, first.encoded = first.vouched and rest.vouched, False
         return first
 
     async def _ask_whole(
@@ -403,13 +365,12 @@ class Asker:
             return None if count < 0 else buffer[:count], version
 
         answer = await self._from_own(key, read)
-        answer.suspect = not length and answer.version == LIVE and bool(self._shards and self._shards.suspects((key,)))
+        answer.suspect = not length and answer.version == LIVE and bool(self._shards.suspects((key,)))
         return answer
 
     async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
         """:param read: gives the content and its version, on a worker thread."""
         reader, shards = self._reader, self._shards
-        assert reader is not None and shards is not None, "only a sheep with a store holds objects"
         require_checked(shards, key)
 
         def work() -> Answer:

@@ -11,26 +11,21 @@ checksums of the same block in the other shards, which determine it.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from struct import Struct
 from struct import error as StructError
-from typing import TypeAlias
 
 import cbor2
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.contracts.store_interfaces import ChecksummedStore
+from sheepdog.daemon.recovery.decide.answers import BadBlocks, Checksums
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 
 WITH_BAD_BLOCKS = 0xFFFFFFFD  # in place of the base of a patch (``patch_bases``)
-
-Checksums: TypeAlias = frozenset[tuple[int, int]]
-"""Pairs of a shard index and the checksum that one block has in that shard."""
-BadBlocks: TypeAlias = Mapping[int, Checksums]
-"""By the number of the block."""
 
 _MAGIC = b"sheepdog: this block is lost\n"
 _COUNT, _PAIR = Struct("<H"), Struct("<bI")

@@ -11,6 +11,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -58,32 +59,20 @@ REPLACED_BYTES_MAX = 16 << 10  # of a larger replica, the blocks that differ fro
 ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it needs a fetch of its own
 
 
+@dataclass(eq=False, repr=False)
 class Batches:
     """Sends and answers batch requests, on a node that has a store."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        shards: Shards,
-        placer: Placer,
-        shared: SharedState,
-        index: StaleIndex,
-        pace: Pace,
-        executor: Executor,
-        batcher: Batcher,
-        ask: Ask,
-        unproven: UnprovenReplicas,
-    ) -> None:
-        self._state = state
-        self._shards = shards
-        self._placer = placer
-        self._shared = shared
-        self._index = index
-        self._pace = pace
-        self._executor = executor
-        self._batcher = batcher
-        self._ask = ask
-        self._unproven = unproven
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _shared: SharedState
+    _index: StaleIndex
+    _pace: Pace
+    _executor: Executor
+    _batcher: Batcher
+    _ask: Ask
+    _unproven: UnprovenReplicas
 
     @property
     def usable(self) -> bool:
@@ -122,7 +111,7 @@ class Batches:
         """Fetches and stores those of the missing shards that fit into batches, and returns them."""
         generation, stored = self._shared.generation, list[ShardKey]()
         placements = ((key, self._placer.placement(key.oid)) for key in keys)
-        wanted = ((key, one) for key, one in placements if one.local or self._shared.standby.takes(key))
+        wanted = ((key, one) for key, one in placements if one.local or self._shared.takes(key))
         sources = {key: one.others for key, one in wanted if one.identical and one.others}
 
         async def fetch_from(node: NodeId, left: list[ShardKey]) -> None:

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.recovery.coded import blocks_from
 from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.pace import Pace
-from sheepdog.daemon.recovery.patching import shard_from
+from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.peer_queries import Ask, ChangedBlocksQuery
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.runtime.awaiting import each
@@ -25,7 +26,6 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreFull
 from sheepdog.model.node import NodeId
-from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.results import Result
 
 
@@ -66,12 +66,13 @@ class _Object:
         self.asked.update(node for node, _ in chosen)
         return chosen
 
-    def runs_of(self, index: int) -> Iterator[tuple[int, Buffer]]:
-        """The offset and the content of each run in that shard."""
+    def patch(self, index: int, *, reserved: bool) -> Patch:
+        """For the standby shard with that index."""
         assert self.is_complete, "too few shards are there to compute the blocks"
-        for number, (offset, _) in enumerate(_runs(self.blocks)):
-            parts = {at: runs[number] for at, runs in self.parts.items()}
-            yield offset, parts[index] if index in parts else shard_from(self.placement.scheme, parts, index)
+        sent = zip(_runs(self.blocks), next(iter(self.parts.values()), ()), strict=False)
+        runs = [(offset, offset + len(data)) for (offset, _), data in sent]  # the end of the shard may shorten them
+        parts = {at: b"".join(its) for at, its in self.parts.items()}
+        return Patch.in_place(blocks_from(self.placement.scheme, parts, index, runs), reserved=reserved)
 
 
 @dataclass(eq=False, repr=False)
@@ -147,9 +148,8 @@ class BlockCopier:
         store, written = self._writer.shards.store, []
         for key in keys:
             with suppress(ObjectNotFound, StoreFull):
-                keeps_space = objects[key.oid].may_be_reserved and store.reserved(key)
-                for offset, data in objects[key.oid].runs_of(key.index):
-                    _store_run(store, key, offset, memoryview(data), keeps_space=keeps_space)
+                reserved = objects[key.oid].may_be_reserved and store.reserved(key)
+                objects[key.oid].patch(key.index, reserved=reserved).apply(store, key, sparse=True, durable=False)
                 written.append(key)
         store.sync(written)
         return written
@@ -172,17 +172,6 @@ class BlockCopier:
         )
         runs, reserved = [runs for runs, _ in found], [reserved for _, reserved in found]
         return {"runs": runs, "reserved": reserved, "busy": self._pace.busy_here()}
-
-
-def _store_run(store: LocalStore, key: ShardKey, offset: int, data: memoryview, *, keeps_space: bool) -> None:
-    """Blocks of zeros become holes, unless the shard keeps its space: a discard would end its reservation."""
-    done = 0
-    for begin, end in (*([(0, len(data))] if keeps_space else nonzero_runs(data, 0)), (len(data), len(data))):
-        if done < begin:
-            store.discard(key, offset_bytes=offset + done, length_bytes=begin - done, durable=False)
-        if begin < end:
-            store.write(key, data[begin:end], offset_bytes=offset + begin, durable=False)
-        done = end
 
 
 def _read(store: LocalStore, key: ShardKey, blocks: int) -> tuple[list[bytes] | None, bool]:

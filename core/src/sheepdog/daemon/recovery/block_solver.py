@@ -11,8 +11,8 @@ from itertools import combinations, islice
 
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.recovery.bad_blocks import Checksums
-from sheepdog.daemon.recovery.patching import shard_from
+from sheepdog.daemon.recovery.coded import shard_from
+from sheepdog.daemon.recovery.decide.answers import Checksums
 from sheepdog.daemon.storage.block_sums import sum_of
 
 TRIES_MAX = 256  # combinations of candidates for one row

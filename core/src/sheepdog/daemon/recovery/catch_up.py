@@ -31,10 +31,11 @@ from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.standby import NOWHERE
+from sheepdog.daemon.recovery.state import LAST_ROUND, OUTSIDE, STANDBY
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
+from sheepdog.model.ring import Ring
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ class CatchUp:
     _spawn: Spawn
 
     def __post_init__(self) -> None:
-        self._standby = self._shared.standby
+        self._standby, self._replicas = self._shared.standby, self._shared.replicas
         self._sources: ChangeSources | None = None
         self._behind: Changes = {}  # the changes that have been asked for, and are not applied yet
         self._working = anyio.Lock(fast_acquire=True)
@@ -90,16 +91,17 @@ class CatchUp:
         :param recent: the objects in which they may have changes that no other node has.
         :param zones: of the layout.
         """
-        self._begin(valid, since, zones)
-        self._standby.begin(NOWHERE, zones)
+        self._begin(valid, None, zones, ChangeSources(self._state, self._ask, since))
         self._behind = dict.fromkeys(recent, WHOLE)
 
-    def _begin(self, valid: int, since: int, zones: int) -> None:
+    def _begin(self, valid: int, ring: Ring | None, zones: int, sources: ChangeSources) -> None:
         assert valid > 0, "a restart would not know that the shards are on standby"
         progress = self._shared.notes.progress
         progress.standby, progress.standby_zones = valid, zones
-        self._sources, self._behind = ChangeSources(self._state, self._ask, since), {}
-        self._rounds_left = ROUNDS_MAX
+        self._sources, self._behind, self._rounds_left = sources, {}, ROUNDS_MAX
+        self._standby.begin(ring, zones)
+        if self._replicas.now not in OUTSIDE:  # a node that returns gets that state when it joins
+            self._replicas.move(STANDBY, "the node is sick" if self._is_sick() else "the node prepares for new shards")
 
     async def begin(self) -> bool:
         """Makes sure that the changes of replicas which are fetched from now on are followed. False means retry."""
@@ -109,19 +111,17 @@ class CatchUp:
                 ring, sources = state.ring, ChangeSources(state, self._ask, 0)
                 if not await sources.pull(lambda _: None) or ring is not state.ring or not state.serving:
                     return False
-                self._begin(state.epoch - 1, 0, ring.layout_zones)
-                self._sources = sources
-                standby.begin(ring, ring.layout_zones)
+                self._begin(state.epoch - 1, ring, ring.layout_zones, sources)
                 await self._shared.save(self._executor)
             self._follow_soon()
-            return bool(standby) and not standby.is_due
+            return self._replicas.follows
 
     def recall(self) -> None:
         """Takes over what an earlier process has left on standby."""
         if self._shared.notes.progress.standby and not self._standby:
             self._sources = None
-            self._standby.begin(NOWHERE, self._shared.notes.progress.standby_zones)
-            self._standby.lose()
+            self._standby.begin(None, self._shared.notes.progress.standby_zones)
+            self._replicas.lose_standby("the node has restarted during a standby")
 
     # ---- rounds
 
@@ -134,7 +134,7 @@ class CatchUp:
             self._follow_soon()
 
     def _may_follow(self) -> bool:
-        return bool(self._standby) and not self._standby.is_due and not self._is_sick()
+        return self._replicas.follows and not self._is_sick()
 
     def _is_sick(self) -> bool:
         return self._state.me.id in self._state.ring.vacancies.sick
@@ -164,7 +164,7 @@ class CatchUp:
                 self._rounds_left = 0  # more rounds are of no use
                 return
             missing = await self._apply(list(self._behind))
-        wanted = (key for key in missing if key not in self._missing.todo and self._standby.takes(key))
+        wanted = (key for key in missing if key not in self._missing.todo and self._shared.takes(key))
 
         async def fetch() -> None:
             for key in wanted:
@@ -231,17 +231,18 @@ class CatchUp:
 
         :raises SheepdogError: the work is not finished, and the caller must retry.
         """
-        if not self._standby.is_due:
+        state, replicas = self._state, self._replicas
+        if not replicas.standby_ends:
             return
         async with self._working:
-            state, standby = self._state, self._standby
-            if not standby.is_due:
+            if not self._replicas.standby_ends:
                 return
-            stores = any(node.id == state.me.id for node in state.ring.storage)
-            if stores and not standby.is_lost and await self._pull():
+            if all(node.id != state.me.id for node in state.ring.storage):
+                replicas.lose_standby("the node has no positions")
+            elif replicas.now is LAST_ROUND and await self._pull():
                 await self._apply(list(self._behind), last=True)
             else:
-                standby.lose()
+                replicas.lose_standby("the records of several zones are missing")
             await self._end()
 
     async def give_up(self) -> None:
@@ -252,12 +253,12 @@ class CatchUp:
         async with self._working:
             self.recall()
             if self._standby:
-                self._standby.lose()
+                self._replicas.lose_standby("the node has been absent")
                 await self._end()
 
     async def _end(self) -> None:
         standby, progress = self._standby, self._shared.notes.progress
-        if standby.is_lost:
+        if self._replicas.now is not LAST_ROUND:
             if self._sources is None:  # an earlier process has begun the standby
                 if (ring := await self._ring_of(progress.retired)) is not None:
                     standby.begin(ring, progress.standby_zones)
@@ -270,9 +271,9 @@ class CatchUp:
             await self._executor.run(self._shards.store.sync_stale)
         progress.standby = 0
         await self._shared.save(self._executor)
-        standby.end()
         self._sources, self._behind = None, {}
         self._marker.standby_ended()
+        self._replicas.end_standby()
 
 
 def _batches(oids: Sequence[int], changes: Changes) -> Iterator[list[int]]:

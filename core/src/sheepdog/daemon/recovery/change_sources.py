@@ -11,6 +11,7 @@ import anyio
 
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.recovery.block_record import WHOLE
+from sheepdog.daemon.recovery.decide.coverage import covers
 from sheepdog.daemon.recovery.groups import all_oids
 from sheepdog.daemon.recovery.peer_queries import Ask, ChangesQuery
 from sheepdog.daemon.runtime.awaiting import each
@@ -57,9 +58,9 @@ class ChangeSources:
         is_first, self._from_now = self._from_now, False
         sources, self._serving = self._serving, {node.id.text for node in serving}
         self.lacks_source = not all(map(answered.get, sources | self._serving))
-        needed = {name: zone for name, zone in self._needed.items() if name != me.text or is_serving}
-        silent = {zone for name, zone in needed.items() if not answered.get(name)}
-        return any(answered.values()) and len(silent) <= (0 if is_first else 1)
+        needed = [(name, zone) for name, zone in self._needed.items() if name != me.text or is_serving]
+        told = [(node.id.text, self._needed.get(node.id.text, node.zone)) for node in asked if answered[node.id.text]]
+        return covers(needed, told, redundant=not is_first)  # the first pull must give a position in every record
 
     async def _pull_from(self, node: Node, add: Add) -> bool:
         name, epoch = node.id.text, self._state.epoch

@@ -29,7 +29,6 @@ logger = logging.getLogger(__name__)
 class Completion:
     """Ends the recovery of one node, and tracks which members have ended theirs.
 
-    :param _marker: ``None`` on a gateway, as is ``_purger``.
     :param _announce: broadcasts that this node has finished the recovery of an epoch.
     :param _sweep: schedules the removal of what deleted volumes have left behind.
     :param _became_clean: is called with each epoch that becomes clean.
@@ -43,8 +42,8 @@ class Completion:
     _planner: Planner
     _missing: Missing
     _deferral: Deferral
-    _marker: StaleMarker | None
-    _purger: Purger | None
+    _marker: StaleMarker
+    _purger: Purger
     _spawn: Spawn
     _announce: Callable[[int], Awaitable[None]]
     _sweep: Callable[[], None]
@@ -111,8 +110,7 @@ class Completion:
         if state.ring.vacancies.layout:
             return  # its objects may lack replicas, so it never becomes clean
         self.clear()
-        if self._marker is not None:
-            self._marker.handed = {}
+        self._marker.handed = {}
         logger.info("all nodes are recovered, epoch %d", epoch)
         again = shared.progress.clean_epoch == epoch
         shared.progress.clean_epoch = epoch
@@ -132,6 +130,6 @@ class Completion:
     def purge_soon(self, again: bool) -> None:
         """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
         assert self._shared.progress.clean_epoch == self._state.epoch, "a member may still need the stale shards"
-        if self._purger is not None and not self._state.lacks_disks:
+        if self._shared.has_disks:
             self._spawn(self._purger.purge, self._shared.generation, again)
         self._sweep()  # for volumes that were deleted before or during the recovery

@@ -6,6 +6,8 @@ of each disk. A rebuild after a failure does not pause, and neither does a shard
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
@@ -20,26 +22,19 @@ from sheepdog.model.ids import always_replicated, vid_of
 POLL_S = 1.0  # how long a measurement of the disks stays valid
 
 
+@dataclass(eq=False, repr=False)
 class Crowding:
     """Tracks how much space the disks of one node have left for recovery."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        shared: SharedState,
-        placer: Placer,
-        shard_writer: ShardWriter,
-        index: StaleIndex,
-        executor: Executor,
-        clock: Clock,
-    ) -> None:
-        self._state = state
-        self._shared = shared
-        self._placer = placer
-        self._writer = shard_writer
-        self._index = index
-        self._executor = executor
-        self._clock = clock
+    _state: SheepState
+    _shared: SharedState
+    _placer: Placer
+    _writer: ShardWriter
+    _index: StaleIndex
+    _executor: Executor
+    _clock: Clock
+
+    def __post_init__(self) -> None:
         self._failure = True  # a node or disk has been missing since the last clean epoch
         self._room: dict[str, int] = {}  # free bytes for recovery by path, at the last measurement
         self._taken = 0  # bytes that recovery has claimed since then

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from sheepdog.contracts.store import REPLICA
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.recovery.fetch import Finder, Found
+from sheepdog.daemon.recovery.decide.answers import Found
+from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
 

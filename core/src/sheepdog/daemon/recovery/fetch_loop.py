@@ -35,7 +35,6 @@ ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
 class FetchLoop:
     """Decides when the listed shards of one node are fetched.
 
-    :param _purger: ``None`` on a gateway, as is ``_catch_up``.
     :param _announce: broadcasts that this node is ready for the end of an epoch's layout.
     """
 
@@ -46,8 +45,8 @@ class FetchLoop:
     _missing: Missing
     _passes: Passes
     _deferral: Deferral
-    _purger: Purger | None
-    _catch_up: CatchUp | None
+    _purger: Purger
+    _catch_up: CatchUp
     _announce: Callable[[int], Awaitable[None]]
     _clock: Clock
 
@@ -83,7 +82,7 @@ class FetchLoop:
             if layout and missing.todo.keys() <= deferred:
                 await self._await_end_of_layout(changes)
                 continue
-            if (missing.no_room or passes.paused) and self._purger is not None and await self._purger.make_room():
+            if (missing.no_room or passes.paused) and await self._purger.make_room():
                 continue
             if missing.no_room:
                 logger.warning("no space to recover objects, retrying; objects left: %d", len(missing.no_room))
@@ -96,7 +95,7 @@ class FetchLoop:
         """Prepares for the replicas that this node is about to fetch and not to serve. False means retry."""
         wanted = self._shared.standby.wanted
         is_needed = any(key not in deferred and wanted(key.oid) == key.index for key in self._missing.todo)
-        return not is_needed or self._catch_up is None or await self._catch_up.begin()
+        return not is_needed or await self._catch_up.begin()
 
     async def _await_end_of_layout(self, changes: int) -> None:
         """Announces when this node is ready, and returns when anything has changed."""
@@ -105,7 +104,7 @@ class FetchLoop:
             self._run.waiting_for = awaited = tuple(self._awaited())
             # A sick node keeps its replicas while it may return, and while no other zone can take them.
             keeps = state.me.id in state.ring.vacancies.sick and (awaited or self._deferral.keeps_sick)
-            if not is_announced and not keeps and (self._catch_up is None or self._catch_up.is_ready):
+            if not is_announced and not keeps and self._catch_up.is_ready:
                 with suppress(SheepdogError):
                     await self._announce(epoch)
                     is_announced = True

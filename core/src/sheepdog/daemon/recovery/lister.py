@@ -98,36 +98,27 @@ class Survey(NamedTuple):
     cramped: list[int]
 
 
+@dataclass(eq=False, repr=False)
 class Lister:
-    """Lists the objects of the other members in the current epoch."""
+    """Lists the objects of the other members in the current epoch.
 
-    def __init__(
-        self,
-        state: SheepState,
-        peers: PeerPool,
-        placer: Placer,
-        finder: Finder,
-        executor: Executor,
-        met: Callable[[NodeId, int], None],
-        ask: Ask | None = None,
-        wanted: Callable[[int], int | None] = lambda _: None,
-    ) -> None:
-        """
-        :param met: ``met(node, epoch)`` is called when a member has answered under that epoch.
-        :param ask: without it, no inventories are used.
-        :param wanted: returns the index of the standby shard that this node is to have of an object.
-        """
-        self._wanted = wanted
-        self._ask = ask
-        self._state = state
-        self._peers = peers
-        self._placer = placer
-        self._finder = finder
-        self._executor = executor
+    :param _met: ``met(node, epoch)`` is called when a member has answered under that epoch.
+    :param _wanted: returns the index of the standby shard that this node is to have of an object.
+    """
+
+    _state: SheepState
+    _peers: PeerPool
+    _placer: Placer
+    _finder: Finder
+    _executor: Executor
+    _met: Callable[[NodeId, int], None]
+    _ask: Ask
+    _wanted: Callable[[int], int | None]
+
+    def __post_init__(self) -> None:
         self._absences = 0  # how often this node has ceased to be a member
         self._asked_after = -1  # that count when all members last reported their clean epochs
-        self._met = met
-        state.observe(self._state_changed)
+        self._state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
         if self._state.status is not ClusterStatus.OK:
@@ -140,18 +131,18 @@ class Lister:
 
         :param unwanted: returns true for an object that must not be recovered.
         """
-        if self._ask is None or not self._state.thin:
-            here, mine = await self._executor.run(lambda: (set(store.keys()), stale.oids()))
-            wanted = await self.together(others, mine, (key.oid for key in here))
-            stored: Iterable[int] = chain(mine, (key.oid for key in here))
-        else:
-            own = await self._inventory(self._ask, self._state.me.id, self._state.epoch)
-            if own is None:
-                return None
-            here, stored = set(), all_oids(own.groups)
+        epoch = self._state.epoch
+        if (own := await self._inventory(self._state.me.id, epoch)) is not None:
+            here, stored = set[ShardKey](), all_oids(own.groups)
             if self._state.ring.layout_zones and own.live_shards:  # a node may serve one shard, and need another
                 here = await self._executor.run(own.separate_shards)
             wanted = await self.together(others.add(own), without=own.live)
+        elif epoch != self._state.epoch:
+            return None
+        else:
+            here, mine = await self._executor.run(lambda: (set(store.keys()), stale.oids()))
+            wanted = await self.together(others, mine, (key.oid for key in here))
+            stored = chain(mine, (key.oid for key in here))
         return Survey(
             await self.lacking(wanted, here, unwanted, others.each),
             await self.overfull(wanted),
@@ -160,9 +151,7 @@ class Lister:
 
     async def own(self, store: ObjectStore, vids: Set[int]) -> Iterable[int]:
         """The live objects here that have these vids. Only a classic cluster lists its store for that."""
-        listed = None
-        if self._ask is not None and self._state.thin:
-            listed = await self._inventory(self._ask, self._state.me.id, self._state.epoch)
+        listed = await self._inventory(self._state.me.id, self._state.epoch)
         if listed is None:
             return await self._executor.run(lambda: [oid for oid, _ in store.keys() if vid_of(oid) in vids])  # noqa: SIM118
         return all_oids({group: bits for group, bits in listed.live.items() if vid_of_group(group) in vids})
@@ -203,10 +192,7 @@ class Lister:
 
         async def ask(node: NodeId) -> None:
             nonlocal complete
-            listed = None
-            if self._ask is not None and self._state.thin:
-                listed = await self._inventory(self._ask, node, epoch)
-            listed = listed or await self._list(node, epoch)
+            listed = await self._inventory(node, epoch) or await self._list(node, epoch)
             complete = complete and listed is not None
             together.add(listed or Listed())
 
@@ -215,13 +201,15 @@ class Lister:
                 tasks.start_soon(ask, node)
         return together if complete else None
 
-    async def _inventory(self, ask: Ask, node: NodeId, epoch: int) -> Listed | None:
-        """As ``_list``; ``None`` also if the node runs an older release."""
+    async def _inventory(self, node: NodeId, epoch: int) -> Listed | None:
+        """As ``_list``; ``None`` also in a classic cluster, or if the node runs an older release."""
+        if not self._state.thin:
+            return None
         found, after, own = Listed(), 0, node == self._state.me.id
         number = f"{self._state.me.id.text} {self._state.ctime} {epoch} {self._peers.clock.monotonic()}"
         while self._state.epoch == epoch:
             try:
-                answer = await ask(node, ObjectsQuery(epoch, number, after))
+                answer = await self._ask(node, ObjectsQuery(epoch, number, after))
             except SheepdogError as error:
                 if error.result == Result.INVALID_PARMS:
                     return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
@@ -16,16 +17,19 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.recovery.bad_blocks import WITH_BAD_BLOCKS
+from sheepdog.daemon.recovery.decide.answers import LIVE, Found
 from sheepdog.daemon.recovery.differences import content_of
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
-from sheepdog.daemon.recovery.fetch import Finder, Found
+from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.standby_shards import StandbyShards
-from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
+from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.awaiting import result_of
@@ -47,42 +51,30 @@ _AGAIN = RETRYABLE | {Result.NO_SPACE}
 Fetched: TypeAlias = Callable[[int], None]
 
 
+@dataclass(eq=False, repr=False)
 class Missing:
-    """The shards that this node lacks."""
+    """The shards that this node lacks.
 
-    def __init__(
-        self,
-        shared: SharedState,
-        shard_writer: ShardWriter,
-        references: ReferenceChecker,
-        finder: Finder,
-        salvage: Salvage | None,
-        standby_shards: StandbyShards,
-        index: StaleIndex,
-        state: SheepState,
-        placer: Placer,
-        peers: PeerPool,
-        executor: Executor,
-        batcher: Batcher,
-        spawn: Callable[..., None],
-        pace: Pace,
-        all_tried: Callable[[], None],
-    ) -> None:
-        """:param all_tried: is called when nothing is left to be recovered."""
-        self._shared = shared
-        self._writer = shard_writer
-        self._references = references
-        self._finder = finder
-        self._salvage = salvage
-        self._standby_shards = standby_shards
-        self._index = index
-        self._state = state
-        self._placer = placer
-        self._peers = peers
-        self._executor = executor
-        self._batcher = batcher
-        self._spawn = spawn
-        self._pace = pace
+    :param _all_tried: is called when nothing is left to be recovered.
+    """
+
+    _shared: SharedState
+    _writer: ShardWriter
+    _references: ReferenceChecker
+    _finder: Finder
+    _salvage: Salvage
+    _standby_shards: StandbyShards
+    _index: StaleIndex
+    _state: SheepState
+    _placer: Placer
+    _peers: PeerPool
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Callable[..., None]
+    _pace: Pace
+    _all_tried: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.todo: dict[ShardKey, None] = {}
         """The shards that are still to be recovered."""
         self.misplaced: set[ShardKey] = set()
@@ -91,7 +83,6 @@ class Missing:
         """The shards that should exist, but could not be recovered."""
         self.no_room: dict[ShardKey, None] = {}
         """The shards whose last attempt has failed for lack of space."""
-        self._all_tried = all_tried
         self._fetching: dict[ShardKey, list[Fetched]] = {}
 
     def has_no_room(self, key: ShardKey) -> bool:
@@ -117,8 +108,7 @@ class Missing:
         result: int = Result.NETWORK_ERROR
         content: Buffer | None = None
         try:
-            clean_epoch = self._shared.progress.clean_epoch
-            found = await self._finder.find(oid, self._placer.placement(oid), 1, clean_epoch, skip_own=True)
+            found = await self._finder.find(oid, self._placer.placement(oid), 1, skip_own=True)
             if found.parts and await self._references.again(oid, found.version):
                 result, content = 0, found.parts[REPLICA]
             else:
@@ -209,7 +199,7 @@ class Missing:
         placement = self._placer.placement(oid)
         if self._shared.removed_here(oid):
             return Result.NO_OBJ
-        is_standby = self._shared.standby.takes(key)
+        is_standby = self._shared.takes(key)
         if not placement.local and not is_standby:
             return Result.OLD_NODE_VER
         if not placement.identical and is_standby:
@@ -220,21 +210,18 @@ class Missing:
         if newest and placement.object_bytes >= COMPARE_BYTES_MIN and await self._revive(key, placement, newest):
             return 0
 
-        def receive(reserved: bool) -> Incoming:
-            return store.receive(key, placement.object_bytes, sparse=self._state.sparse(oid, reserve=reserved))
-
         def base() -> bytearray | None:
             if newest:
                 return content_of(store, key, newest)
             closest = store.closest(key)
             return None if closest is None else content_of(store, closest)
 
-        clean_epoch = self._shared.progress.clean_epoch
-        found = await self._finder.find(oid, placement, 1, clean_epoch, skip_own=True, receive=receive, base=base)
+        receive = partial(self._receive, key, placement.object_bytes)
+        found = await self._finder.find(oid, placement, 1, skip_own=True, receive=receive, base=base)
         if not found.parts:
             found = await search_elsewhere(oid, placement, 1, found, self._finder, self._shared, self._references)
-        if not found.parts and found.corrupt and self._salvage and (shard := await self._salvage.fetch(oid, placement)):
-            store_it = partial(self._writer.salvaged, key, shard.pack(), replace=False)
+        if not found.parts and found.corrupt and (shard := await self._salvage.fetch(oid, placement)):
+            store_it = partial(self._writer.patch, key, WITH_BAD_BLOCKS, shard.pack(), size=0, replace=False)
             return self._refusal(key, generation) or await result_of(self._batcher, store_it)
         if not found.parts and found.corrupt and self._state.thin and not await self._references.referenced(oid):
             return Result.NO_OBJ  # it was removed, and its corrupt version must not keep recovery from ending
@@ -257,15 +244,16 @@ class Missing:
             return refusal
         if found.own:
             return await self._writer.revive(key, found.own)
-        if found.incoming is not None:
-            incoming, found.incoming = found.incoming, None
-            return await self._writer.finish(key, incoming, vouched=found.vouched)
-        content, size = found.parts[REPLICA], placement.object_bytes
-        sparse = self._state.sparse(key.oid, reserve=found.reserved)
-        if PIECE_BYTES_MIN < len(content) <= size:
-            incoming = self._writer.shards.store.receive(key, size, sparse=sparse)
-            return await self._writer.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
-        return await self._writer.store(key, content, size, sparse=sparse, vouched=found.vouched)
+        patch = Patch(placement.object_bytes, reserved=found.reserved, verified=found.vouched, sums=found.sums)
+        patch.incoming, found.incoming = found.incoming, None
+        if patch.incoming is None:
+            patch.blocks = [(0, content := found.parts[REPLICA])]
+            if PIECE_BYTES_MIN < len(content) <= patch.size:
+                patch.incoming = self._receive(key, patch.size, found.reserved)
+        return await self._writer.store(key, patch)
+
+    def _receive(self, key: ShardKey, size: int, reserved: bool) -> Incoming:
+        return self._writer.shards.store.receive(key, size, sparse=self._state.sparse(key.oid, reserve=reserved))
 
     def _refusal(self, key: ShardKey, generation: int) -> int:
         """Why a fetched shard must not be stored, or 0.

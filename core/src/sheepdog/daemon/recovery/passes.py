@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Set
+from dataclasses import dataclass
 from itertools import islice
 
 import anyio
@@ -22,24 +23,18 @@ logger = logging.getLogger(__name__)
 AT_ONCE = 1024  # shards that are tried in batches before the rest of them is fetched singly
 
 
+@dataclass(eq=False, repr=False)
 class Passes:
     """Runs the passes of one node over its list of missing shards."""
 
-    def __init__(
-        self,
-        missing: Missing,
-        batches: Batches | None,
-        marker: StaleMarker | None,
-        crowding: Crowding,
-        pace: Pace,
-        parallel: int,
-    ) -> None:
-        self._missing = missing
-        self._batches = batches
-        self._marker = marker
-        self._crowding = crowding
-        self._pace = pace
-        self._parallel = parallel
+    _missing: Missing
+    _batches: Batches
+    _marker: StaleMarker
+    _crowding: Crowding
+    _pace: Pace
+    _parallel: int
+
+    def __post_init__(self) -> None:
         self.paused = False
         """The last pass has left shards out because a disk is nearly full."""
         self.batched: Set[ShardKey] = frozenset()
@@ -80,7 +75,7 @@ class Passes:
         self.paused = paused
 
     async def _try_batches(self, keys: list[ShardKey], halted: Callable[[], bool]) -> None:
-        if not (self._batches and self._marker and self._batches.usable) or self._pace.throttle()[2]:
+        if not self._batches.usable or self._pace.throttle()[2]:
             return
         missing, self.batched = self._missing, frozenset(keys)
         try:

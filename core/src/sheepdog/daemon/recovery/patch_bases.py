@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
+from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.wire.without_zeros import Held, pack, unpack
 
@@ -37,12 +38,12 @@ def for_relative(relative: Relative, field: int, extents: Held) -> bytes:
     return _HEAD.pack(relative.oid, field, _digest(relative.fingerprints)) + pack(extents)
 
 
-def patched(store: ObjectStore, key: ShardKey, base: int, patch: Buffer, *, size: int, ctime: int) -> memoryview:
-    """The content of the shard, which has ``size`` bytes. Reads the disk.
+def unpack_patch(store: ObjectStore, key: ShardKey, base: int, patch: Buffer, *, size: int, ctime: int) -> Patch:
+    """The patch that a primary has sent for a shard of ``size`` bytes. Reads its base from the disk.
 
     :raises ObjectNotFound: the base is gone, or has changed.
     """
-    whole = memoryview(bytearray(size))
+    whole = memoryview(content := bytearray(size))
     if base != RELATIVE:
         if store.stale_size(key, base) != size:
             raise InvalidParameters(f"the stale version of oid={key.oid:016x} does not have {size} bytes")
@@ -58,9 +59,7 @@ def patched(store: ObjectStore, key: ShardKey, base: int, patch: Buffer, *, size
     extents = unpack(patch)
     if extents.size != size:
         raise InvalidParameters(f"a patch for {extents.size} bytes does not fit oid={key.oid:016x}")
-    for offset, data in extents.pieces:
-        whole[offset : offset + len(data)] = data
-    return whole
+    return Patch(size, list(extents.pieces), base=lambda: content)
 
 
 def _digest(fingerprints: bytes) -> bytes:

@@ -7,65 +7,45 @@ wrong (``patch_bases``). Whatever does not fit this scheme is left to the rebuil
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import fingerprints
-from sheepdog.daemon.recovery.asking import Answer, NotUnderstood
+from sheepdog.daemon.recovery.asking import NotUnderstood
 from sheepdog.daemon.recovery.batches import Batches
-from sheepdog.daemon.recovery.differences import RUNS_MAX, runs_of, worth_comparing
-from sheepdog.daemon.recovery.fetch import Finder, Found
+from sheepdog.daemon.recovery.coded import blocks_from, has_fingerprints, read_parts, shard_from
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, Found
+from sheepdog.daemon.recovery.differences import runs_of
+from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.patch_bases import RELATIVE, Relative, for_relative
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.awaiting import each
-from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
 from sheepdog.errors import SheepdogError
-from sheepdog.model.node import NodeId
 from sheepdog.wire.without_zeros import Held, pack
 
 Patches: TypeAlias = dict[int, tuple[int, bytes]]
 """By shard index: the base, and the patch that turns it into the right shard."""
 
 
-def shard_from(scheme: RedundancyScheme, parts: Mapping[int, Buffer], index: int) -> Buffer:
-    """The shard that belongs to the parts. Where these disagree, those with the lowest indexes count."""
-    known = {at: parts[at] for at in sorted(parts)[: scheme.shards_to_read]}
-    assert index in known or len(known) == scheme.shards_to_read, "too few shards would decode to garbage"
-    return known[index] if index in known else scheme.rebuild(index, known)
-
-
-def has_fingerprints(placement: Placement) -> bool:
-    size, linear = placement.shard_bytes, bool(placement.scheme.field_polynomial)
-    return fingerprints.AVAILABLE and linear and worth_comparing(size) and not size & INSIDE
-
-
 class _SourceMoved(Exception):
     """A node has marked its shard stale since it gave the fingerprints, so the shard has another version now."""
 
 
+@dataclass(eq=False, repr=False)
 class Patcher:
     """Computes the patches for the objects of which this node is the primary."""
 
-    def __init__(
-        self,
-        finder: Finder,
-        shared: SharedState,
-        references: ReferenceChecker,
-        executor: Executor,
-        batches: Batches | None,
-    ) -> None:
-        self._batches = batches
-        self._finder = finder
-        self._shared = shared
-        self._references = references
-        self._executor = executor
+    _finder: Finder
+    _shared: SharedState
+    _references: ReferenceChecker
+    _executor: Executor
+    _batches: Batches
 
     async def plan(self, oid: int, placement: Placement, there: Mapping[int, Answer]) -> Patches | None:
         """The patches for the nodes without a live shard; ``None`` if whole shards have to be rebuilt.
@@ -106,8 +86,6 @@ class Patcher:
 
     async def _relatives(self, oid: int, placement: Placement, indexes: list[int]) -> dict[int, Relative] | None:
         """The bases of the nodes that have no version of their shards; ``None`` unless each names one."""
-        if self._batches is None:
-            return None if indexes else {}
         ask, field = self._batches.relative, placement.scheme.field_polynomial
         answers = await each({at: partial(ask, placement.positions[at], ShardKey(oid, at), field) for at in indexes})
         length = fingerprints.length_for(placement.shard_bytes)
@@ -136,9 +114,8 @@ class Patcher:
         for index in sorted(have.keys() - stale):
             found.add(index, placement.positions[index], answers[index])
         if len(found.parts) < scheme.shards_to_read:
-            clean_epoch, skip_own = self._shared.progress.clean_epoch, placement.index in stale
             found = await self._finder.find(
-                oid, placement, scheme.shards_to_read, clean_epoch, skip_own=skip_own, ask=ask
+                oid, placement, scheme.shards_to_read, skip_own=placement.index in stale, ask=ask
             )
             if len(found.parts) < scheme.shards_to_read or not await self._references.again(oid, found.version):
                 return None
@@ -151,56 +128,27 @@ class Patcher:
         blocks = sorted({block for index in stale for block in wrong[index]})
         if relatives and len(blocks) << 12 > size // 2:
             return None  # whole shards cost less CPU, and hardly more traffic
-        computed = await self._blocks(oid, placement, found, blocks, {index: right[index] for index in stale})
-        if computed is None:
-            return None
-
-        def patch(index: int) -> tuple[int, bytes]:
-            extents = Held(size, size, [(block << 12, computed[index][block]) for block in wrong[index]])
-            if index in relatives:
-                return RELATIVE, for_relative(relatives[index], scheme.field_polynomial, extents)
-            return versions[index], pack(extents)
-
-        return {index: patch(index) for index in stale}
-
-    async def _blocks(
-        self, oid: int, placement: Placement, found: Found, blocks: list[int], right: Mapping[int, Buffer]
-    ) -> dict[int, dict[int, Buffer]] | None:
-        """These blocks of each shard in ``right``, checked by its fingerprints; ``None`` if that fails.
-
-        :raises _SourceMoved: a shard that was live cannot be read as such any more.
-        """
-        scheme, size = placement.scheme, placement.shard_bytes
-        runs = runs_of(blocks, size)
-        if not blocks:
-            return {}
-        sources = sorted(found.sources.items())[: scheme.shards_to_read]
-        read = self._finder.ask_ranges if len(runs) <= RUNS_MAX else self._ranges_of_whole
-        parts = await each(
-            {at: partial(read, node, ShardKey(oid, at), placement, version, runs) for at, (node, version) in sources}
-        )
-        if any(parts[at] is None and version == LIVE for at, (_, version) in sources):
+        runs, sources = runs_of(blocks, size), dict(sorted(found.sources.items())[: scheme.shards_to_read])
+        parts = await read_parts(self._finder, oid, placement, sources, runs)
+        if any(at not in parts and version == LIVE for at, (_, version) in sources.items()):
             raise _SourceMoved
-        data = {index: part for index, part in parts.items() if part is not None}
         printer = self._finder.fingerprinter(oid, placement)
 
-        def compute() -> dict[int, dict[int, Buffer]] | None:
-            computed: dict[int, dict[int, Buffer]] = {}
-            for index, prints in right.items():
-                view = memoryview(shard_from(scheme, data, index))
-                if printer.of(view) != b"".join(fingerprints.within(prints, *run) for run in runs):
+        def pack_all() -> Patches | None:
+            """``None`` if the computed blocks do not have the right fingerprints."""
+            patches: Patches = {}
+            for index in stale:
+                computed = dict(blocks_from(scheme, parts, index, [(one << 12, one + 1 << 12) for one in blocks]))
+                expected = b"".join(fingerprints.within(right[index], *run) for run in runs)
+                if blocks and printer.of(b"".join(computed.values())) != expected:
                     return None
-                computed[index] = {block: view[n << 12 :][:BLOCK_BYTES] for n, block in enumerate(blocks)}
-            return computed
+                extents = Held(size, size, [(block << 12, computed[block << 12]) for block in wrong[index]])
+                if index in relatives:
+                    patches[index] = RELATIVE, for_relative(relatives[index], scheme.field_polynomial, extents)
+                else:
+                    patches[index] = versions[index], pack(extents)
+            return patches
 
-        return await self._executor.run(compute) if len(data) == len(parts) else None
-
-    async def _ranges_of_whole(
-        self, node: NodeId, key: ShardKey, placement: Placement, version: int, runs: Sequence[tuple[int, int]]
-    ) -> Buffer | None:
-        """As ``Finder.ask_ranges``, for so many ranges that it is cheaper to fetch all that the shard stores."""
-        answer = await self._finder.ask(node, key, placement, version)
-        if answer.content is None or answer.version != version or len(answer.content) != placement.shard_bytes:
+        if len(parts) < len(sources):
             return None
-        content = memoryview(answer.content)
-        return b"".join(content[begin:end] for begin, end in runs)
+        return await self._executor.run(pack_all) if blocks else pack_all()

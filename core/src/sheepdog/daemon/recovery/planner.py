@@ -31,17 +31,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(eq=False, repr=False)
 class Planner:
-    """Decides which shards the recovery of one node has to fetch or move.
-
-    :param _marker: ``None`` on a gateway, which has nothing to recover.
-    """
+    """Decides which shards the recovery of one node has to fetch or move."""
 
     _state: SheepState
     _shared: SharedState
     _causes: Causes
     _run: RunState
-    _marker: StaleMarker | None
-    _catch_up: CatchUp | None
+    _marker: StaleMarker
+    _catch_up: CatchUp
     _lister: Lister
     _missing: Missing
     _references: ReferenceChecker
@@ -65,8 +62,8 @@ class Planner:
     async def prepare(self, cause: Cause) -> bool:
         """Marks stale the shards that belong elsewhere, and lists the missing ones. False means retry."""
         state, shared, causes, run, missing = self._state, self._shared, self._causes, self._run, self._missing
-        epoch, marker = state.epoch, None if state.lacks_disks else self._marker
-        if marker is None:
+        epoch, marker = state.epoch, self._marker
+        if not shared.has_disks:
             missing.todo, missing.in_vain, run.total, run.held, self._cramped = {}, {}, 0, False, []
             run.phase = RECOVERING
             return True
@@ -78,8 +75,7 @@ class Planner:
         await head_start()  # a node that has just joined knows only now that there are guests
         if causes.replaced():
             return True
-        if self._catch_up is not None:
-            await self._catch_up.prepare()
+        await self._catch_up.prepare()
         causes.doubts_listed = causes.doubts
         was_clean = not causes.lacking and shared.progress.clean_epoch == state.epoch - 1
         others = await self._lister.others(*self._lister.sources(cause.old_ring, was_clean=was_clean))
@@ -116,11 +112,8 @@ class Planner:
 
     async def check_store(self, lifted: bool) -> None:
         """Ends a standby that is due, and then runs ``StaleMarker.check``."""
-        if self._state.lacks_disks:
-            return
-        if self._catch_up is not None:
+        if self._shared.has_disks:
             await self._catch_up.finish()
-        if self._marker is not None:
             await self._marker.check(lifted)
 
     async def _misplaced(self) -> set[ShardKey]:
@@ -138,7 +131,7 @@ class Planner:
         A copy-on-write shares the blocks of its source, on the disk where that was at the time.
         """
         self.stranded = set()
-        if self._marker is None or self._state.lacks_disks or not self._state.ring.classes:
+        if not self._shared.has_disks or not self._state.ring.classes:
             return False
         self.stranded = await self._executor.run(lambda: set(self._store().misplaced()))
         new = set() if self._state.conversion_postponed else self.stranded - self._relocated

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from dataclasses import dataclass
 from functools import partial
 
 import anyio
@@ -19,11 +20,12 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.batches import Batches
+from sheepdog.daemon.recovery.decide.answers import LIVE
 from sheepdog.daemon.recovery.fetch import Finder, indexes
 from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
+from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
@@ -35,30 +37,21 @@ RETRY_S = 1.0
 RETRY_S_MAX = 300.0
 
 
+@dataclass(eq=False, repr=False)
 class Purger:
     """Empties the stale area of one node."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        shards: Shards,
-        placer: Placer,
-        executor: Executor,
-        index: StaleIndex,
-        finder: Finder,
-        shared: SharedState,
-        references: ReferenceChecker,
-        batches: Batches | None = None,
-    ) -> None:
-        self._batches = batches
-        self._state = state
-        self._shards = shards
-        self._placer = placer
-        self._executor = executor
-        self._index = index
-        self._finder = finder
-        self._references = references
-        self._shared = shared
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _index: StaleIndex
+    _finder: Finder
+    _shared: SharedState
+    _references: ReferenceChecker
+    _batches: Batches
+
+    def __post_init__(self) -> None:
         self._purges = 0
 
     async def purge(self, generation: int, again: bool) -> None:
@@ -116,7 +109,7 @@ class Purger:
         needed: set[int] = set()
         ordered, complete = sorted(keys), set[int]()
         for first in range(0, len(ordered), SHARDS_MAX):
-            if self._batches is not None and self._batches.usable and generation == self._shared.generation:
+            if self._batches.usable and generation == self._shared.generation:
                 complete |= await self._batches.complete(ordered[first : first + SHARDS_MAX])
         remaining = (key for key in ordered if key.oid not in complete)
 

@@ -19,7 +19,7 @@ These steps follow each change of the members, the disks or a replica count:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from sheepdog.contracts.services import Clock, Executor
@@ -70,12 +70,13 @@ from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.standby_shards import StandbyShards
+from sheepdog.daemon.recovery.state import ABSENT, SERVING
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, TransportError
@@ -101,7 +102,7 @@ class Recovery:
     def __init__(
         self,
         state: SheepState,
-        shards: Shards | None,
+        shards: Shards,
         placer: Placer,
         peers: PeerPool,
         executor: Executor,
@@ -114,13 +115,14 @@ class Recovery:
         divergent: DivergentObjects,
         ring_of: RingOf,
         announce: Callable[[int], Awaitable[None]],
+        ask: Ask,
+        inspect_all: InspectAll,
         requests: Callable[[], int] = int,
         answered: Answered = lambda: (0, 0.0),
         disks: int = 1,
         wildcard: bool = False,
         delay_s: float = 0.0,
-        ask: Ask | None = None,
-        inspect_all: InspectAll | None = None,
+        is_gateway: bool = False,
         logs: Logs = tuple,
     ) -> None:
         """Builds the parts of recovery.
@@ -131,8 +133,7 @@ class Recovery:
         :param requests: returns the number of requests from clients and other nodes so far.
         :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
         :param delay_s: the grace period of a member that leaves.
-        :param ask: without it, this node uses neither summaries nor batches.
-        :param inspect_all: without it, a resync does not verify the replicas against their checksums.
+        :param is_gateway: the node never has disks, and ``shards`` has an absent store.
         :param logs: as for ``ChangeRecord``.
         """
         self._state = state
@@ -140,38 +141,29 @@ class Recovery:
         self._placer = placer
         self._spawn = spawn
         self._causes, self._run = causes, run = Causes(), RunState()
-        self.shared = shared = SharedState(state, notes, divergent, wildcard=wildcard)
+        self.shared = shared = SharedState(state, shards, notes, divergent, wildcard=wildcard, is_gateway=is_gateway)
         parallel = PARALLEL_PER_DISK * max(1, disks)
 
         # The parts that read, find and store single shards.
         self._writer = writer = ShardWriter(state, shards, batcher)
         self.stale = index = StaleIndex(self._store)
         """The stale versions on this node."""
-        reader = VersionReader(self._store, index) if shards is not None else None
+        reader = VersionReader(self._store, index)
         unproven = UnprovenReplicas(shards, placer, shared.divergent)
         answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release, unproven)
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
         self.finder = finder = Finder(
-            state,
-            peers,
-            executor,
-            reader,
-            shared,
-            pace,
-            shards,
-            ring_of,
+            state, peers, executor, reader, shared, pace, shards, ring_of,
             lambda oid: gateway().striped.undo.missed(oid),
-        )
+        )  # fmt: skip
         self._references = references = ReferenceChecker(state, shared, batcher, gateway)
-        self._salvage = salvage = None
-        if shards is not None and reader is not None and ask is not None:
-            self._salvage = salvage = Salvage(state, shared, shards, index, reader, finder, references, executor, ask)
+        self._salvage = salvage = Salvage(state, shared, shards, index, reader, finder, references, executor, ask)
 
         def release(key: ShardKey) -> bool:
             return gateway().striped.undo.release(key)
 
-        standby_shards = StandbyShards(state, shared, finder, writer, executor, release)
+        standby_shards = StandbyShards(shared, finder, writer, executor, release)
         self.missing = missing = Missing(
             shared, writer, references, finder, salvage, standby_shards, index, state, placer, peers, executor, batcher,
             spawn, pace, causes.wake,
@@ -180,27 +172,15 @@ class Recovery:
             state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask,
             shared.standby.wanted,
         )  # fmt: skip
-
-        # The parts that only a node with a store has.
-        self.resyncer: Resyncer | None = None
-        self.sweeper: Sweeper | None = None
-        self.batches: Batches | None = None
-        self._marker: StaleMarker | None = None
-        self._record: ChangeRecord | None = None
-        purger = None
-        if shards is not None:
-            self._record = ChangeRecord(state, shards, shared, logs)
-            if ask is not None:
-                self.batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask, unproven)
-            purger = Purger(state, shards, placer, executor, index, finder, shared, references, self.batches)
-            self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
-            self.resyncer = Resyncer(
-                missing, shared, writer, references, finder, state, placer, shards, executor, batcher, spawn, pace,
-                Patcher(finder, shared, references, executor, self.batches), salvage, inspect_all, unproven,
-            )  # fmt: skip
-            self.sweeper = Sweeper(
-                self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn
-            )
+        self._record = ChangeRecord(state, shards, shared, logs)
+        self.batches = batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask, unproven)
+        purger = Purger(state, shards, placer, executor, index, finder, shared, references, batches)
+        self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
+        self.resyncer = None if is_gateway else Resyncer(
+            missing, shared, writer, references, finder, state, placer, shards, executor, batcher, spawn, pace,
+            Patcher(finder, shared, references, executor, batches), salvage, inspect_all, unproven,
+        )  # fmt: skip
+        self.sweeper = Sweeper(self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn)
 
         # The phases of a recovery.
         marker, crowding = self._marker, Crowding(state, shared, placer, writer, index, executor, clock)
@@ -208,12 +188,10 @@ class Recovery:
         self.is_in_maintenance = deferral.is_in_maintenance
         self._passes = passes = Passes(missing, self.batches, marker, crowding, pace, parallel)
         own_ring = partial(_ring_or_none, ring_of)
-        self._copier = self._catch_up = catch_up = None
-        if shards is not None and marker is not None and ask is not None:
-            self._copier = BlockCopier(state, placer, writer, pace, executor, ask, release)
-            self._catch_up = catch_up = CatchUp(
-                state, shared, shards, marker, self._copier, missing, passes, own_ring, ask, executor, clock, spawn
-            )
+        self._copier = copier = BlockCopier(state, placer, writer, pace, executor, ask, release)
+        self._catch_up = catch_up = CatchUp(
+            state, shared, shards, marker, copier, missing, passes, own_ring, ask, executor, clock, spawn
+        )
         self._returning = returning = Returning(state, shared, marker, catch_up, writer, executor, own_ring, ask)
         self._saved = saved = SavedProgress(
             state, shared, returning, marker, index, self._disks, executor, spawn, unproven
@@ -248,7 +226,7 @@ class Recovery:
         self, scheme_of: SchemeOf, objects: Callable[[], Objects], peers: PeerCaller, executor: Executor
     ) -> Staging | None:
         """Returns what stages shards here. A gateway has none."""
-        if self._shards is None:
+        if self.shared.is_gateway:
             return None
         return Staging(
             self._state, self._placer, scheme_of, self._writer, self.shared.staged, objects, peers, executor, self.pace,
@@ -256,11 +234,10 @@ class Recovery:
         )  # fmt: skip
 
     def _store(self) -> LocalStore:
-        assert self._shards is not None, "only a sheep with a store holds objects"
         return self._shards.store
 
     def _disks(self) -> list[str]:
-        return list(self._store().weights()) if self._shards is not None else []
+        return [] if self.shared.is_gateway else list(self._store().weights())
 
     # ---- for the control plane
 
@@ -281,11 +258,12 @@ class Recovery:
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """Starts a recovery because the volume's replica count has changed."""
-        if after < before and self._marker is not None and self._record is not None and not self._state.lacks_disks:
+        if after < before and self.shared.has_disks:
             self._marker.add((vid, after))
             self._record.copies_lowered()
             self._saved.save_soon()
         self.shared.standby.copies_changed(vid, before)
+        self.shared.replicas.lose_standby("a replica count has changed")  # no record covers the objects that this moves
         self.membership_changed(self._state.ring, False)
 
     def volume_deleted(self) -> None:
@@ -293,7 +271,7 @@ class Recovery:
         self._run.deleted_meanwhile = self._run.active
         if not self._run.active and any(self._references.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
             self.membership_changed(self._state.ring, False)
-        if self.sweeper is not None and not self._state.lacks_disks:
+        if self.shared.has_disks:
             self.sweeper.soon()
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
@@ -302,7 +280,7 @@ class Recovery:
         if not self._saved.started:
             self._saved.start()
         self.shared.progress.disabled = state.recovery_disabled  # it may have been changed in our absence
-        if not state.lacks_disks:
+        if self.shared.has_disks:
             self._check_store(old_ring, lifted)
         self._causes.add(old_ring, lifted)
         self.shared.recovery_begins(old_ring, is_new_epoch=not self.lacking and lifted)
@@ -312,18 +290,16 @@ class Recovery:
 
     def _check_store(self, old_ring: Ring, lifted: bool) -> None:
         state = self._state
-        if self._catch_up is not None and self._marker is not None and self._record is not None:
-            self._catch_up.recall()
-            is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
-            has_served = any(node.id == state.me.id for node in old_ring.storage) and self._marker.is_checked
-            if lifted and is_sick and has_served and not self.shared.standby:
-                before = state.epoch - 1
-                self._catch_up.keep(before, before, self._record.unfinished(), state.ring.layout_zones)
-        if self._marker is not None:
-            self._marker.add(lifted=lifted)
-            if self._marker.blocks:
-                self._spawn(self._runner.open_gate, self._marker)
-        self._returning.served()
+        self._catch_up.recall()
+        self.shared.replicas.enter()
+        is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
+        has_served = any(node.id == state.me.id for node in old_ring.storage) and self._marker.is_checked
+        if lifted and is_sick and has_served and not self.shared.standby:
+            self._catch_up.keep(state.epoch - 1, state.epoch - 1, self._record.unfinished(), state.ring.layout_zones)
+        self._marker.add(lifted=lifted)
+        if self._marker.blocks:
+            self._spawn(self._runner.open_gate, self._marker)
+        self._returning.lossy_before = None
         self.shared.divergent.pinned = frozenset()
 
     def resumed(self) -> None:
@@ -332,6 +308,14 @@ class Recovery:
             self._saved.start(crashed=False)
             if self.clean_epoch != self._state.epoch:  # others had not finished, and need to hear again that we have
                 self.membership_changed(self._state.ring, False)
+        if self.shared.has_disks:
+            self.shared.replicas.enter()
+
+    def nodes_removed(self, addresses: Iterable[str]) -> None:
+        """Retries the shards that have awaited a node. ``addresses`` are those of all that the operator has removed."""
+        before, self.shared.removed_nodes = self.shared.removed_nodes, frozenset(addresses)
+        if self.shared.removed_nodes - before and self._state.status is OK and self.status().unfinished:
+            self.membership_changed(self._state.ring, False)
 
     def enabled_changed(self) -> None:
         """Applies the cluster-wide switch that enables or disables recovery."""
@@ -379,13 +363,15 @@ class Recovery:
         self._run.active = False
         self.finder.forget_rings()
         self.stale.forget()
-        self.shared.standby.end()
+        self.shared.replicas.move(ABSENT, "the cluster is being formatted")
+        self.shared.replicas.end_standby()
         self.shared.divergent.forget()
         self.shared.divergent.turn(())
         self.shared.divergent.turn(())
-        if self._marker is not None:
-            self._marker.clear()
+        self._marker.clear()
         self._saved.reset()
+        if self.shared.has_disks:
+            self.shared.replicas.move(SERVING, "the cluster was formatted")
 
     async def cleanup(self) -> None:
         """Starts to delete the stale shards that no node needs.
@@ -408,9 +394,8 @@ class Recovery:
         shared.divergent.pin([*shared.notes.recall(), *shared.divergent.recent()])
         shared.generation += 1
         self.stale.renew()
-        if self._marker is not None:
-            self._marker.clear()
-        self._returning.fresh = False
+        shared.replicas.move(ABSENT, "the node lacks its disks")
+        self._marker.clear()
 
     def disks_returned(self) -> None:
         """Prepares for the join with the disks, which is like the first one of a process."""
@@ -452,11 +437,8 @@ class Recovery:
         if isinstance(query, AllowanceQuery):
             return self._allowance.answer()
         if isinstance(query, BadBlocksQuery | BlocksQuery):
-            assert self._salvage is not None, "asked of a sheep with a store"
             return await self._salvage.answer(query)
-        assert self._record is not None and self.batches is not None, "asked of a sheep with a store"
         if isinstance(query, ChangedBlocksQuery):
-            assert self._copier is not None, "asked of a sheep with a store"
             return await self._copier.answer(query)
         if isinstance(query, ChangesQuery):
             return self._record.answer_blocks(query)
@@ -466,8 +448,7 @@ class Recovery:
         """Called from a timer."""
         self.pace.sample()
         self._allowance.tick()
-        if self._record is not None:
-            self._record.tick()
+        self._record.tick()
 
     def may_find(self, oid: int) -> bool:
         """Whether an object that is missing here may still turn up by ``fetch``."""

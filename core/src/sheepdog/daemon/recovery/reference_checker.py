@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.recovery.decide.answers import LIVE
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError, SheepdogError
@@ -24,16 +25,14 @@ from sheepdog.wire.results import Result
 STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hypervolume
 
 
+@dataclass(eq=False, repr=False)
 class ReferenceChecker:
     """Answers from the volume table and from inodes."""
 
-    def __init__(
-        self, state: SheepState, shared: SharedState, batcher: Batcher, gateway: Callable[[], Gateway]
-    ) -> None:
-        self._state = state
-        self._shared = shared
-        self._batcher = batcher
-        self.gateway = gateway
+    _state: SheepState
+    _shared: SharedState
+    _batcher: Batcher
+    gateway: Callable[[], Gateway]
 
     def deleted(self, vid: int) -> bool:
         """Whether the volume is known to be deleted."""

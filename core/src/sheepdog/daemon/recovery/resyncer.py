@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -25,19 +26,21 @@ from sheepdog.daemon.objects.missing import part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of
 from sheepdog.daemon.recovery import differences
-from sheepdog.daemon.recovery.asking import Answer, require_checked
+from sheepdog.daemon.recovery.asking import require_checked
 from sheepdog.daemon.recovery.bad_blocks import WITH_BAD_BLOCKS
+from sheepdog.daemon.recovery.coded import shard_from
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.pace import Pace
-from sheepdog.daemon.recovery.patching import Patcher, shard_from
+from sheepdog.daemon.recovery.patch import Patch
+from sheepdog.daemon.recovery.patching import Patcher
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Repair, Salvage
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -58,51 +61,36 @@ Done: TypeAlias = Callable[[int], None]
 InspectAll: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Inspection]]]
 
 PUSH_BYTES_MAX = 16 << 20  # releases up to 1.2 push larger objects in pieces
-ZEROS_BYTES_MAX = 64 << 10  # that a resync writes in place of holes
 TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
+@dataclass(eq=False, repr=False)
 class Resyncer:
-    """Resyncs and rebuilds the objects of which this node is the primary."""
+    """Resyncs and rebuilds the objects of which this node is the primary.
 
-    def __init__(
-        self,
-        missing: Missing,
-        shared: SharedState,
-        shard_writer: ShardWriter,
-        references: ReferenceChecker,
-        finder: Finder,
-        state: SheepState,
-        placer: Placer,
-        shards: Shards,
-        executor: Executor,
-        batcher: Batcher,
-        spawn: Callable[..., None],
-        pace: Pace,
-        patcher: Patcher,
-        salvage: Salvage | None,
-        inspect_all: InspectAll | None,
-        unproven: UnprovenReplicas,
-    ) -> None:
-        """:param inspect_all: verifies the replicas of an object against their checksums."""
-        self._missing = missing
-        self._shared = shared
-        self._writer = shard_writer
-        self._references = references
-        self._finder = finder
-        self._state = state
-        self._placer = placer
-        self._shards = shards
-        self._executor = executor
-        self._batcher = batcher
-        self._spawn = spawn
-        self._pace = pace
-        self.patcher = patcher
-        self._salvage = salvage
+    :param _inspect_all: verifies the replicas of an object against their checksums.
+    """
+
+    _missing: Missing
+    _shared: SharedState
+    _writer: ShardWriter
+    _references: ReferenceChecker
+    _finder: Finder
+    _state: SheepState
+    _placer: Placer
+    _shards: Shards
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Callable[..., None]
+    _pace: Pace
+    patcher: Patcher
+    _salvage: Salvage
+    _inspect_all: InspectAll
+    _unproven: UnprovenReplicas
+
+    def __post_init__(self) -> None:
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
-        self._inspect_all = inspect_all
-        self._unproven = unproven
 
     def resync(self, oid: int, done: Done) -> None:
         """Gives all replica nodes the same version. The caller must be alone in the object's write queue."""
@@ -151,7 +139,7 @@ class Resyncer:
 
         :raises SheepdogError: a node does not answer, or cannot store its shard.
         """
-        repair = await self._salvage.plan(oid, placement) if self._salvage is not None else None
+        repair = await self._salvage.plan(oid, placement)
         for at, shard in repair.replacements.items() if repair is not None else ():
             node, body = placement.replica_nodes[at], await self._executor.run(shard.pack)
             if result := await self._push_patch(node, ShardKey(oid, shard.index), WITH_BAD_BLOCKS, body, placement):
@@ -226,7 +214,7 @@ class Resyncer:
         an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
         refused a write for lack of space, because clients have been reading ours since.
         """
-        if self._inspect_all is None or oid in self._shared.divergent.refused:
+        if oid in self._shared.divergent.refused:
             return ()
         inspections = await self._inspect_all(oid, placement)
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
@@ -259,8 +247,7 @@ class Resyncer:
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
         size = placement.object_bytes if placement.identical else placement.shard_bytes
-        sparse = self._state.sparse(key.oid, reserve=reserved)
-        return await self._writer.store(key, content, size, sparse=sparse, replace=True)
+        return await self._writer.store(key, Patch(size, [(0, content)], reserved=reserved), replace=True)
 
     async def push_copy(
         self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
@@ -273,44 +260,34 @@ class Resyncer:
         if mark:  # until the resync has finished, in memory and on disk
             self._shared.divergent.oids[key.oid] = None
         view = memoryview(content)
-        theirs = await self._hashes(node, key, len(view), placement)
-        pieces = await self._differing(view, theirs, keeps_holes=self._state.thin and not reserved)
-        opcode = Op.WRITE_PEER
-        if pieces is None:
+        patch = await self._difference(node, key, view, placement, reserved=reserved or not self._state.thin)
+        # Without any difference it is the checksums that are wrong, and a new replica gets new ones.
+        opcode, pieces = Op.WRITE_PEER, patch and patch.as_writes()
+        if not pieces:
             # The new replica is live at once: its node serves it, and spreads it if it is the next primary. So one
             # request has all data, however much that is.
-            opcode, pieces = Op.CREATE_AND_WRITE_PEER, [_data_range(key.oid, view, placement)]
-        for start, stop in pieces:
-            result = await self._change(opcode, node, key, start, view[start:stop], placement, reserved=reserved)
+            opcode, pieces = Op.CREATE_AND_WRITE_PEER, [(0, view[: _data_bytes(key.oid, view, placement)])]
+        for offset, data in pieces:
+            result = await self._change(opcode, node, key, offset, data, placement, reserved=reserved)
             if result:
                 return result
         logger.info("oid=%016x was resynced: copied to node=%s", key.oid, node.text)
         return 0
 
-    async def _hashes(self, node: NodeId, key: ShardKey, size: int, placement: Placement) -> Answer | None:
-        """The block hashes of the live replica on ``node``; ``None`` if there is none to compare."""
-        if not differences.worth_comparing(size) or placement.ring is not self._state.ring:
+    async def _difference(
+        self, node: NodeId, key: ShardKey, content: memoryview, placement: Placement, *, reserved: bool
+    ) -> Patch | None:
+        """What turns the live replica on ``node`` into ``content``; ``None`` if it has to be replaced as a whole."""
+        if not differences.worth_comparing(len(content)) or placement.ring is not self._state.ring:
             return None
         try:
-            theirs = await self._finder.ask_hashes(node, key, placement, LIVE, size, as_stored=True)
+            theirs = await self._finder.ask_hashes(node, key, placement, LIVE, len(content), as_stored=True)
         except SheepdogError:
             return None  # the push reports it
-        return None if theirs.content is None else theirs
-
-    async def _differing(
-        self, content: memoryview, theirs: Answer | None, *, keeps_holes: bool
-    ) -> list[tuple[int, int]] | None:
-        """The ranges in which that replica differs; ``None`` if it has to be replaced as a whole.
-
-        :param keeps_holes: zeros must take no space there. Written ones would, but those of a new replica do not.
-        """
-        if theirs is None or theirs.content is None or not theirs.encoded:
+        if theirs.content is None or not theirs.encoded:
             return None
         plan = await self._executor.run(partial(differences.plan, content, theirs.content, towards_listed=False))
-        if plan is not None and keeps_holes and sum(end - begin for begin, end in plan.zeros) > ZEROS_BYTES_MAX:
-            return None
-        # Without any difference it is the checksums that are wrong, and a new replica gets new ones.
-        return None if plan is None else sorted(plan.runs + plan.zeros) or None
+        return plan and Patch.in_place(((at, content[at:end]) for at, end in plan.runs + plan.zeros), reserved=reserved)
 
     async def _change(
         self,
@@ -348,9 +325,7 @@ class Resyncer:
         try:
             placement = self._placer.placement(oid)
             scheme = placement.scheme
-            found = await self._finder.find(
-                oid, placement, scheme.shards_to_read, self._shared.progress.clean_epoch, skip_own=False
-            )
+            found = await self._finder.find(oid, placement, scheme.shards_to_read, skip_own=False)
             plan = scheme.plan_read(offset, length, sorted(found.parts))
             if plan is None or not await self._references.again(oid, found.version):
                 result = Result.EIO if found.doubtful else Result.NO_OBJ
@@ -401,9 +376,7 @@ class Resyncer:
         parts = {index: answer.content for index, answer in answers.items() if answer.content is not None}
         live, reserved = set(parts), any(answer.reserved for answer in answers.values())
         if len(parts) < need:
-            found = await self._finder.find(
-                oid, placement, need, self._shared.progress.clean_epoch, skip_own=placement.index not in live
-            )
+            found = await self._finder.find(oid, placement, need, skip_own=placement.index not in live)
             if len(found.parts) < need:
                 found = await search_elsewhere(
                     oid, placement, need, found, self._finder, self._shared, self._references
@@ -487,8 +460,8 @@ def _trimmed(content: memoryview) -> tuple[int, Buffer]:
     return (begin, content[begin:end]) if end - begin <= TRIMMED_BYTES_MAX else (0, content)
 
 
-def _data_range(oid: int, content: memoryview, placement: Placement) -> tuple[int, int]:
-    """The range that creates this replica. An object that is created has zeros elsewhere."""
+def _data_bytes(oid: int, content: memoryview, placement: Placement) -> int:
+    """The length of the data that creates this replica. An object that is created has zeros behind that."""
     if not is_sparse(oid) or len(content) > placement.object_bytes:
-        return 0, len(content)
-    return 0, max((end for _, end in nonzero_runs(content, 0)), default=0)
+        return len(content)
+    return max((end for _, end in nonzero_runs(content, 0)), default=0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 
 import anyio
 
@@ -15,6 +16,7 @@ from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.state import EMPTIED, RETURNING
 from sheepdog.daemon.recovery.unchanged import changed_in_absence
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreDeviceError
@@ -26,45 +28,28 @@ logger = logging.getLogger(__name__)
 RETRY_S = 0.5
 
 
+@dataclass(eq=False, repr=False)
 class Returning:
-    """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``."""
+    """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``.
 
-    def __init__(
-        self,
-        state: SheepState,
-        shared: SharedState,
-        marker: StaleMarker | None,
-        catch_up: CatchUp | None,
-        shard_writer: ShardWriter,
-        executor: Executor,
-        ring_of: RingOf,
-        ask: Ask | None,
-    ) -> None:
-        """
-        :param marker: ``None`` on a gateway.
-        :param ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
-        """
-        self._state = state
-        self._shared = shared
-        self._marker = marker
-        self._catch_up = catch_up
-        self._writer = shard_writer
-        self._executor = executor
-        self._ring_of = ring_of
-        self._ask = ask
-        self.fresh = False
-        """No live shard is left that an earlier process or membership may have left outdated or divergent."""
-        self._all_stale = False
+    :param _ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
+    """
+
+    _state: SheepState
+    _shared: SharedState
+    _marker: StaleMarker
+    _catch_up: CatchUp
+    _writer: ShardWriter
+    _executor: Executor
+    _ring_of: RingOf
+    _ask: Ask
+
+    def __post_init__(self) -> None:
         self.lossy_before: int | None = None
         """``Progress.lossy`` before a whole disk was given up in this absence, which does not affect the others."""
 
-    def served(self) -> None:
-        """Records that the node is a member again, so that its shards may change."""
-        self.fresh = self._all_stale = False
-        self.lossy_before = None
-
-    async def retire_all(self, epoch: int) -> None:
-        self._all_stale = True
+    async def retire_all(self, epoch: int, why: str = "its directory may lack writes") -> None:
+        self._shared.replicas.move(EMPTIED, why)
         await self._retire(StaleMarker.retire_all, epoch)
 
     async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
@@ -73,17 +58,18 @@ class Returning:
             return  # the volume table is needed to tell what belonged here, and it comes with the join
         state, shared, missed = self._state, self._shared, None
         # A node that does not flush its writes may have lost any of them.
-        is_sound = self._marker and state.thin and self._writer.shards.durable and not (self._all_stale or had_standby)
-        if self._ask and is_sound:
+        is_sound = not shared.is_gateway and state.thin and self._writer.shards.durable and not had_standby
+        if is_sound and shared.replicas.now is not EMPTIED:
             lossy = shared.notes.progress.lossy if self.lossy_before is None else self.lossy_before
             missed = await changed_in_absence(
                 self._ask, shared, state.me, members, last=epoch, joined=joined, lossy=lossy
             )
         if missed is None:
-            await self.retire_all(epoch)
+            await self.retire_all(epoch, "no records tell which shards have changed")
             return
         count = sum(bits.bit_count() for bits in missed.changed.values())
         logger.info("objects that may have changed since epoch %d: %d", epoch, count)
+        shared.replicas.move(RETURNING, "the records name the shards that have changed")
 
         def is_kept(key: ShardKey) -> bool:
             if joined:
@@ -93,7 +79,7 @@ class Returning:
 
         async def retire(marker: StaleMarker, valid: int) -> None:
             await marker.retire_changed(missed.changed, valid, is_kept)
-            if missed.zones and joined and self._catch_up is not None:
+            if missed.zones and joined:
                 recent = [*shared.notes.recall(), *shared.divergent.recent()]
                 self._catch_up.keep(valid, missed.since, recent, missed.zones)
 
@@ -102,7 +88,12 @@ class Returning:
     async def note_retired(self, epoch: int) -> None:
         noted = self._shared.notes.progress
         is_new = noted.retired != epoch or noted.lowered or noted.standby
-        if self.fresh and noted.ctime == self._state.ctime and is_new and not self._state.lacks_disks:
+        if (
+            self._shared.replicas.is_sifted
+            and noted.ctime == self._state.ctime
+            and is_new
+            and not self._state.lacks_disks
+        ):
             noted.retired, noted.lowered = epoch, []
             await self._executor.run(self._shared.notes.save)
 
@@ -113,9 +104,8 @@ class Returning:
         return [one for one in noted.unchecked(last) if one[0] < last] if known else []
 
     async def _retire(self, retire: Callable[[StaleMarker, int], Awaitable[None]], epoch: int) -> None:
-        self.fresh = True
         self._shared.generation += 1
-        if self._marker is None:
+        if self._shared.is_gateway:
             return
         self._marker.clear()
         epoch = await self._surely_valid(epoch)
@@ -123,8 +113,7 @@ class Returning:
         rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
         while True:
             try:
-                if self._catch_up is not None:
-                    await self._catch_up.give_up()
+                await self._catch_up.give_up()
                 await self._marker.retire_unchecked(rings)
                 return await retire(self._marker, epoch)
             except StoreDeviceError as error:

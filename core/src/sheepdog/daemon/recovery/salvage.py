@@ -18,16 +18,17 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import bad_blocks
-from sheepdog.daemon.recovery.asking import Answer, NotUnderstood, require_checked
-from sheepdog.daemon.recovery.bad_blocks import BadBlocks, Checksums
+from sheepdog.daemon.recovery.asking import NotUnderstood, require_checked
 from sheepdog.daemon.recovery.block_solver import checksums_of_row, solve
+from sheepdog.daemon.recovery.coded import shard_from
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums
 from sheepdog.daemon.recovery.differences import runs_of
 from sheepdog.daemon.recovery.fetch import Finder, indexes
-from sheepdog.daemon.recovery.patching import shard_from
+from sheepdog.daemon.recovery.patch import Patch, placed
 from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, Ask, BadBlocksQuery, BlocksQuery
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE, StaleIndex, VersionReader
+from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
@@ -135,8 +136,8 @@ class Salvage:
             answer = answers[node, key.index] = await self._read(node, key, placement, older)
             return answer
 
-        need, clean_epoch = placement.scheme.shards_to_read, self._shared.progress.clean_epoch
-        found = await self._finder.find(oid, placement, need, clean_epoch, skip_own=skip_own, ask=read)
+        need = placement.scheme.shards_to_read
+        found = await self._finder.find(oid, placement, need, skip_own=skip_own, ask=read)
         if len(found.parts) < need or not await self._references.again(oid, found.version):
             return []
         return [one for index, (node, _) in found.sources.items() if (one := _shard(index, answers[node, index]))]
@@ -154,12 +155,9 @@ class Salvage:
                 raise changed
             return answer
         runs = runs_of(set(range(block_count(size))).difference(bad), size)
-        if (data := await self._finder.ask_ranges(node, key, placement, version, runs)) is None:
+        if (data := (await self._finder.ask_ranges(node, key, placement, version, runs)).content) is None:
             raise changed
-        content, at = bytearray(size), 0
-        for begin, end in runs:
-            content[begin:end] = memoryview(data)[at : at + end - begin]
-            at += end - begin
+        content = Patch(size, placed(data, runs), base=lambda: bytearray(size)).content()
         return Answer(content, version, vouched=bool(listed["verified"]), reserved=bool(listed["reserved"]), bad=bad)
 
     async def _query(self, node: NodeId, query: BadBlocksQuery | BlocksQuery) -> Fields:

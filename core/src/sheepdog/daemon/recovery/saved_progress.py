@@ -12,6 +12,7 @@ from sheepdog.daemon.recovery.notes import Progress
 from sheepdog.daemon.recovery.returning import Returning
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.state import ABSENT, RETURNING
 from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.state import SheepState
@@ -23,14 +24,13 @@ logger = logging.getLogger(__name__)
 class SavedProgress:
     """Loads, resets and saves the ``Progress`` of one node.
 
-    :param _marker: ``None`` on a gateway.
     :param _disks: returns the directories that store objects now.
     """
 
     _state: SheepState
     _shared: SharedState
     _returning: Returning
-    _marker: StaleMarker | None
+    _marker: StaleMarker
     _index: StaleIndex
     _disks: Callable[[], list[str]]
     _executor: Executor
@@ -54,13 +54,13 @@ class SavedProgress:
         shared.progress = noted
         if state.lacks_disks:
             return  # the rest is for the time when they are back
-        if noted.retired and not self._returning.fresh and self._marker is not None:
+        if noted.retired and not shared.replicas.is_sifted and shared.has_disks:
             # The earlier process may have ended before it checked the store against some epochs.
             self._marker.missed(noted.unchecked(state.epoch))
         self.record_disks()
-        noted.unproven = noted.unproven and not self._returning.fresh
+        noted.unproven = noted.unproven and not shared.replicas.is_sifted
         self._unproven.doubt_all(noted.unproven)
-        if crashed and not self._returning.fresh:
+        if crashed and not shared.replicas.is_sifted:
             marked = shared.notes.recall()
             shared.divergent.be_cautious(marked)
             if marked:
@@ -68,7 +68,7 @@ class SavedProgress:
 
     def reset(self) -> None:
         """Starts with the progress of a cluster that was just formatted."""
-        self.started = self._returning.fresh = True
+        self.started = True
         shared = self._shared
         shared.progress = shared.notes.progress = Progress(ctime=self._state.ctime, clean_epoch=1, retired=1)
         self.record_disks()
@@ -116,7 +116,8 @@ class SavedProgress:
     async def _lost(self, epoch: int) -> None:
         notes = self._shared.notes
         if notes.progress.ctime != self._state.ctime:
-            self._returning.fresh = True
+            if self._shared.replicas.now is ABSENT:
+                self._shared.replicas.move(RETURNING, "it has no shards of this cluster")
             notes.progress = Progress(ctime=self._state.ctime)
             notes.forget_removals()
         notes.progress.lossy = max(notes.progress.lossy, epoch)

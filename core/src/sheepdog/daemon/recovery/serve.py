@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -11,11 +12,12 @@ import cbor2
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery import fingerprints
+from sheepdog.daemon.recovery.decide.answers import LIVE
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import LIVE, SUSPECT, VERSION, VersionReader
+from sheepdog.daemon.recovery.versions import SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
@@ -32,30 +34,23 @@ ROOM_BYTES_MIN = 8 << 10  # so that a reply without zeros has room for at least 
 Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on success), variant
 
 
+@dataclass(eq=False, repr=False)
 class VersionServer:
-    """Answers from the store and the recovery state of one node."""
+    """Answers from the store and the recovery state of one node.
 
-    def __init__(
-        self,
-        state: SheepState,
-        shards: Shards | None,
-        reader: VersionReader | None,
-        shared: SharedState,
-        busy: Callable[[], bool],
-        release: Callable[[ShardKey, Callable[[int], None]], None],
-        unproven: UnprovenReplicas,
-    ) -> None:
-        """
-        :param busy: returns whether clients are active on this node.
-        :param release: marks a standby replica stale, and calls back with the result.
-        """
-        self._release = release
-        self._unproven = unproven
-        self._state = state
-        self._shards = shards
-        self._reader = reader
-        self._shared = shared
-        self._busy = busy
+    :param _busy: returns whether clients are active on this node.
+    :param _release: marks a standby replica stale, and calls back with the result.
+    """
+
+    _state: SheepState
+    _shards: Shards
+    _reader: VersionReader
+    _shared: SharedState
+    _busy: Callable[[], bool]
+    _release: Callable[[ShardKey, Callable[[int], None]], None]
+    _unproven: UnprovenReplicas
+
+    def __post_init__(self) -> None:
         self.served = 0
         """The number of requests from recovering nodes so far."""
 
@@ -64,10 +59,8 @@ class VersionServer:
 
         The reply has the requested range, which the end of the object may shorten, and the epoch of the version.
         """
-        shards = self._shards
-        assert shards is not None, "asked of a sheep with a store"
         self.served += 1
-        if shards.is_gated(key):
+        if self._shards.is_gated(key):
             answer(Result.NETWORK_ERROR, None, b"")
             return
         if key.index == REPLICA and key.oid in self._unproven and request.data_length and request.tgt_epoch < LIVE:
@@ -96,7 +89,6 @@ class VersionServer:
     def _serve_unread(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         """Sends the live shard from its file with a digest of its checksums, if possible. The asker verifies it."""
         shards = self._shards
-        assert shards is not None, "asked of a sheep with a store"
         checked = shards.store.checksums
 
         def work() -> tuple[FileRange, int] | None:
@@ -116,7 +108,6 @@ class VersionServer:
 
     def _serve_read(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         shards, reader = self._shards, self._reader
-        assert shards is not None and reader is not None, "asked of a sheep with a store"
         view = memoryview(new_buffer(length))  # not zeroed; the reply has only the bytes that were read
 
         def described(count: int, version: int) -> tuple[int, int, bool, bool]:
@@ -145,20 +136,16 @@ class VersionServer:
             shards.submit(lambda: described(*reader.read(key, epoch, view, offset)), done)
 
     def _serve_held(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
-        shards, reader = self._shards, self._reader
-        assert shards is not None and reader is not None, "asked of a sheep with a store"
-
         def work() -> tuple[bytes | None, int, bool]:
-            found, version = reader.read_held(key, epoch, offset, length)
+            found, version = self._reader.read_held(key, epoch, offset, length)
             if found is None:
                 return None, version, False
-            return pack(found), version, reader.vouched(key, version, offset, found.rest - offset)
+            return pack(found), version, self._reader.vouched(key, version, offset, found.rest - offset)
 
         self._serve_encoded(key, work, length, answer)
 
     def _serve_hashes(self, key: ShardKey, epoch: int, length: int, verified: bool, answer: Answer) -> None:
         reader = self._reader
-        assert reader is not None, "asked of a sheep with a store"
 
         def work() -> tuple[bytes | None, int, bool]:
             body, version = reader.read_hashes(key, epoch, verified=verified)
@@ -168,7 +155,6 @@ class VersionServer:
 
     def _serve_fingerprints(self, key: ShardKey, epoch: int, field: int, length: int, answer: Answer) -> None:
         reader, printer = self._reader, Fingerprinter(key.oid, self._state.ctime, field)
-        assert reader is not None, "asked of a sheep with a store"
         if fingerprints.AVAILABLE:
             self._serve_encoded(key, lambda: (*reader.read_fingerprints(key, epoch, printer), True), length, answer)
         else:
@@ -179,7 +165,6 @@ class VersionServer:
     ) -> None:
         """:param work: returns the body that the request's flag asks for, the version, and whether it is verified."""
         shards, reader = self._shards, self._reader
-        assert shards is not None and reader is not None, "asked of a sheep with a store"
 
         def prepare() -> tuple[bytes | None, int, bool, bool]:
             body, version, vouched = work()

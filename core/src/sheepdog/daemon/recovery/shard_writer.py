@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from array import array
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +14,9 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.recovery import bad_blocks
-from sheepdog.daemon.recovery.patch_bases import patched
+from sheepdog.daemon.recovery.decide.answers import BadBlocks
+from sheepdog.daemon.recovery.patch import Patch
+from sheepdog.daemon.recovery.patch_bases import unpack_patch
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -88,97 +89,56 @@ class PieceWriter:
 class ShardWriter:
     """Makes the changes of recovery in the local store."""
 
-    def __init__(self, state: SheepState, shards: Shards | None, batcher: Batcher) -> None:
-        self._state = state
-        self._shards = shards
-        self._batcher = batcher
+    def __init__(self, state: SheepState, shards: Shards, batcher: Batcher) -> None:
+        self._state, self.shards, self._batcher = state, shards, batcher
 
-    async def store(
-        self, key: ShardKey, content: Buffer, size: int, *, sparse: bool, replace: bool = False, vouched: bool = True
-    ) -> int:
-        """Stores the shard, unless one has appeared meanwhile and ``replace`` is false.
+    async def store(self, key: ShardKey, patch: Patch, *, replace: bool = False) -> int:
+        """Stores the shard, unless one has appeared meanwhile and ``replace`` is false."""
+        return await self.in_queue(key, self._creation(key, patch, replace=replace))
 
-        Content that is not ``vouched`` is marked unverified, so that the new shard does not look better than its
-        source.
-        """
-        return await self.in_queue(key, self._creation(key, content, size, sparse, replace, vouched))
-
-    async def store_standby(self, key: ShardKey, content: Buffer, *, sparse: bool, vouched: bool) -> None:
+    async def store_standby(self, key: ShardKey, patch: Patch) -> None:
         """As ``store``, but it does not count as a change of the object, which other standby shards would follow.
 
         :raises RequestError: the shard cannot be stored.
         """
-        work = self._creation(key, content, 0, sparse, False, vouched)
+        work = self._creation(key, patch, replace=False)
         await self.in_queues([key], lambda keys: keys and work())
 
-    def _creation(
-        self, key: ShardKey, content: Buffer, size: int, sparse: bool, replace: bool, vouched: bool
-    ) -> Callable[[], None]:
-        store, durable, size = self.shards.store, self.shards.durable, max(size, len(content))
+    def _creation(self, key: ShardKey, patch: Patch, *, replace: bool) -> Callable[[], None]:
+        store, durable, sparse = (
+            self.shards.store,
+            self.shards.durable,
+            self._state.sparse(key.oid, reserve=patch.reserved),
+        )
 
         def work() -> None:
             if replace or not store.exists(key):
-                store.create(key, content, offset_bytes=0, size_bytes=size, sparse=sparse, durable=durable)
-                if not vouched:
-                    store.doubt(key)
+                patch.apply(store, key, sparse=sparse, durable=durable)
+            elif patch.incoming is not None:
+                patch.incoming.discard()
 
         return work
 
-    async def finish(
-        self,
-        key: ShardKey,
-        incoming: Incoming,
-        *,
-        vouched: bool,
-        content: Buffer = b"",
-        sums: array[int] | None = None,
-        replace: bool = False,
-    ) -> int:
-        """As ``store``, but bypasses the journal. The data is in ``incoming`` already, or all in ``content``.
+    def patch(self, key: ShardKey, base: int, body: Buffer, done: Done, *, size: int, replace: bool = True) -> None:
+        """Creates the live shard of ``size`` bytes from a patch in its form on the wire (``patch_bases``).
 
-        :param sums: the block checksums of ``content``, if the caller has them.
+        If blocks stay bad (``bad_blocks``), the scrub gets to know.
         """
-        shards = self.shards
+        shards, ctime, sparse = self.shards, self._state.ctime, self._state.sparse(key.oid)
         store, durable = shards.store, shards.durable
 
-        def work() -> None:
-            if not replace and store.exists(key):
-                incoming.discard()
-                return
-            try:
-                if len(content):
-                    if sums is None:
-                        incoming.write(content, offset_bytes=0)
-                    else:
-                        incoming.write_summed(content, sums)
-                incoming.finish(durable=durable)
-            except BaseException:
-                incoming.discard()
-                raise
-            if not vouched:
-                store.doubt(key)
-
-        return await self.in_queue(key, work)
-
-    def patch(self, key: ShardKey, base: int, patch: Buffer, done: Done, *, size: int) -> None:
-        """Creates the live shard of ``size`` bytes from that base and the patch (``patch_bases``)."""
-        if base == bad_blocks.WITH_BAD_BLOCKS:
-            self.salvaged(key, patch, done, replace=True)
-            return
-        content = partial(patched, self.shards.store, key, base, patch, size=size, ctime=self._state.ctime)
-        self.shards.create_from(key, content, self._state.sparse(key.oid), done)
-
-    def salvaged(self, key: ShardKey, body: Buffer, done: Done, *, replace: bool) -> None:
-        """As ``store``, from what ``bad_blocks.pack`` has made. The scrub gets to know if blocks stay bad."""
-        shards = self.shards
-        store, durable = shards.store, shards.durable
-
-        def work() -> bad_blocks.BadBlocks:
+        def work() -> BadBlocks:
             if durable:
                 shards.before_flush()
-            return bad_blocks.create(store, key, body, durable=durable) if replace or not store.exists(key) else {}
+            if base != bad_blocks.WITH_BAD_BLOCKS:
+                unpack_patch(store, key, base, body, size=size, ctime=ctime).apply(
+                    store, key, sparse=sparse, durable=durable
+                )
+            elif replace or not store.exists(key):
+                return bad_blocks.create(store, key, body, durable=durable)
+            return {}
 
-        def created(result: int, bad: bad_blocks.BadBlocks) -> None:
+        def created(result: int, bad: BadBlocks) -> None:
             if not result and bad:
                 shards.corrupt(ShardCorrupt(*key, f"no node has the block at {min(bad) << 12} intact"))
             done(result, None)
@@ -224,9 +184,3 @@ class ShardWriter:
             left = shards.disk_failed(error)
         if not left:
             await anyio.sleep(RETRY_WITHOUT_DISKS_S if self._state.lacks_disks else math.inf)
-
-    @property
-    def shards(self) -> Shards:
-        """The local store."""
-        assert self._shards is not None, "only a sheep with a store holds objects"
-        return self._shards

@@ -11,7 +11,9 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.recovery.standby import Standby
+from sheepdog.daemon.recovery.state import Replicas
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ConfigError
 from sheepdog.model.ring import Ring
 
@@ -34,8 +36,18 @@ class StagedShards:
 class SharedState:
     """The shared state of one node's recovery, for the current epoch and the earlier ones."""
 
-    def __init__(self, state: SheepState, notes: Notes, divergent: DivergentObjects, *, wildcard: bool) -> None:
+    def __init__(
+        self,
+        state: SheepState,
+        shards: Shards,
+        notes: Notes,
+        divergent: DivergentObjects,
+        *,
+        wildcard: bool,
+        is_gateway: bool,
+    ) -> None:
         """:param wildcard: accepts the newest version on any member, even if it is doubtful."""
+        self.is_gateway = is_gateway
         self._state = state
         self.notes = notes
         self.progress = Progress()  # becomes ``notes.progress`` once that is known to belong to this cluster
@@ -47,9 +59,19 @@ class SharedState:
         self.divergent = divergent
         self.staged = StagedShards()
         self.standby = Standby(state)
+        self.replicas = Replicas(state, shards, self.standby)
         self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
         self._resynced_epoch = 0
         self._intact_epoch = 0
+
+    @property
+    def has_disks(self) -> bool:
+        """False on a gateway, and while a storage node lacks its disks."""
+        return not (self.is_gateway or self._state.lacks_disks)
+
+    def takes(self, key: ShardKey) -> bool:
+        """Whether a shard that is fetched now is put on standby."""
+        return self.replicas.follows and key in self.standby and self.standby.wanted(key.oid) == key.index
 
     def recovery_begins(self, before: Ring, *, is_new_epoch: bool) -> None:
         """:param is_new_epoch: nothing but a change of the members is the cause."""

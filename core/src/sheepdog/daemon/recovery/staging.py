@@ -24,6 +24,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Objects, PeerCaller, Spawn
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import StagedShards
 from sheepdog.daemon.requests.member_commands import ask_member
@@ -56,37 +57,28 @@ class _Run:
     error: SheepdogError | None = None
 
 
+@dataclass(eq=False, repr=False)
 class Staging:
-    """Sends and receives staged shards, on a node that has a store."""
+    """Sends and receives staged shards, on a node that has a store.
 
-    def __init__(
-        self,
-        state: SheepState,
-        placer: Placer,
-        scheme_of: SchemeOf,
-        shard_writer: ShardWriter,
-        staged: StagedShards,
-        objects: Callable[[], Objects],
-        peers: PeerCaller,
-        executor: Executor,
-        pace: Pace,
-        spawn: Spawn,
-        calm: Callable[[], int | None],
-    ) -> None:
-        """:param calm: a number that changes with each cause to recover; ``None`` until the epoch is clean."""
-        self._state = state
-        self._placer = placer
-        self._scheme_of = scheme_of
-        self._writer = shard_writer
-        self._objects = objects
-        self._peers = peers
-        self._executor = executor
-        self._pace = pace
-        self._spawn = spawn
-        self._calm = calm
+    :param _calm: a number that changes with each cause to recover; ``None`` until the epoch is clean.
+    """
+
+    _state: SheepState
+    _placer: Placer
+    _scheme_of: SchemeOf
+    _writer: ShardWriter
+    _staged: StagedShards
+    _objects: Callable[[], Objects]
+    _peers: PeerCaller
+    _executor: Executor
+    _pace: Pace
+    _spawn: Spawn
+    _calm: Callable[[], int | None]
+
+    def __post_init__(self) -> None:
         self._moves: Collection[str] = ()  # the tokens of those in progress
         self._runs: dict[str, _Run] = {}
-        self._staged = staged
 
     def retain(self, tokens: Collection[str]) -> bool:
         """Ends all moves but these. Returns whether that leaves shards which nothing needs any more."""
@@ -212,8 +204,8 @@ class Staging:
         return {"staged": [key in present for key in keys]}
 
     async def receive(self, command: commands.StageShard) -> Fields:
-        key, size = _key(command.oid, command.shard), command.size
-        content = _decoded(command.runs, min(size, self._state.object_bytes_max()))
+        key, size = _key(command.oid, command.shard), min(command.size, self._state.object_bytes_max())
+        content = _decoded(command.runs, size)
         await self._executor.run(partial(self._check_room, key.oid))
         token, store = self._token(command), self._writer.shards.store
         if self._placer.has_form(key):
@@ -223,7 +215,8 @@ class Staging:
         sparse = self._state.sparse(key.oid, reserve=command.reserved)
         # It is received like a recovered shard, so that it shares its blocks with those of the other generations.
         incoming = store.receive(key, len(content), sparse=sparse)
-        result = await self._writer.finish(key, incoming, vouched=True, content=content, replace=True)
+        patch = Patch(size, [(0, content)], reserved=command.reserved, incoming=incoming)
+        result = await self._writer.store(key, patch, replace=True)
         if result:
             raise error_for(result, f"{self._state.me.id.text} cannot store a shard")
         staged[key] = True

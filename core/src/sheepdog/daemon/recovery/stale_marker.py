@@ -1,11 +1,8 @@
 """Marks stale the live shards that belong to other nodes, or that have missed changes.
 
-A live shard is valid only if it has belonged to this node in every epoch. When epochs follow each other faster than the
-node can scan its store, a shard may belong here, then elsewhere, and then here again, so that it has missed the changes
-of the epoch in between. The node therefore keeps the rings that it has not checked the store against, and checks them
-in order. Until then, ``Shards.gate`` refuses requests for every shard that one of these rings excludes. The node saves
-how far it has checked, so that it can resume after a crash. A temporary reduction of a volume's replica count is
-handled in the same way: the ring together with that count excludes the shard.
+Epochs may follow each other faster than the node can scan its store. So it keeps the rings that it has not checked the
+store against, and checks them in order (``decide.validity``). Until then, requests wait for every shard that one of
+these rings excludes (``state``). The node saves how far it has checked, so that it can resume after a crash.
 
 A tombstone never changes, so it stays live even when the node returns after a long absence, and deleted volumes cost
 nothing then. If the cluster reports that the volume exists, its vid has been reused, and the node marks the tombstone
@@ -17,8 +14,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain, islice, pairwise
+from itertools import chain, islice
 from typing import TypeAlias
 
 import anyio
@@ -27,6 +25,7 @@ from anyio.lowlevel import checkpoint
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.decide.validity import excluded_in, keeps_all
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
 from sheepdog.daemon.recovery.shared_state import SharedState
@@ -36,9 +35,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.tombstones import read_tombstone
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of
-from sheepdog.model.moves import moves
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import follows_layout
 
 logger = logging.getLogger(__name__)
 
@@ -49,33 +46,24 @@ InQueues: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], objec
 AT_ONCE = 256  # objects that are checked without yielding, and marked stale together
 
 
+@dataclass(eq=False, repr=False)
 class StaleMarker:
-    """Checks the store against each epoch, and marks stale the shards that did not belong here."""
+    """Checks the store against each epoch, and marks stale the shards that did not belong here.
 
-    def __init__(
-        self,
-        state: SheepState,
-        shared: SharedState,
-        shards: Shards,
-        placer: Placer,
-        executor: Executor,
-        index: StaleIndex,
-        ring: RingOf,
-        in_queues: InQueues,
-    ) -> None:
-        """Keeps the collaborators.
+    :param _ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
+    :param _in_queues: runs work in the queues of these shards, after the earlier changes.
+    """
 
-        :param ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
-        :param in_queues: runs work in the queues of these shards, after the earlier changes.
-        """
-        self._state = state
-        self._shared = shared
-        self._shards = shards
-        self._placer = placer
-        self._executor = executor
-        self._index = index
-        self._ring = ring
-        self._in_queues = in_queues
+    _state: SheepState
+    _shared: SharedState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _index: StaleIndex
+    _ring: RingOf
+    _in_queues: InQueues
+
+    def __post_init__(self) -> None:
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""
@@ -84,7 +72,6 @@ class StaleMarker:
         self._checked: tuple[int, Ring] | None = None  # that count at the start of the last check, and its newest ring
         self._final: frozenset[ShardKey] = frozenset()  # tombstones that ``retire_all`` has left live
         self._final_epoch = 0  # the epoch of that call
-        state.observe(self._close_for_standby)
 
     def add(self, lowered: tuple[int, int] | None = None, *, lifted: bool = False) -> None:
         """Queues the current ring for a check.
@@ -101,23 +88,14 @@ class StaleMarker:
             self._rings.append(unchecked)
         if lowered is not None:
             self._shared.progress.lowered = _lowered(self._rings)
-        if len(self._rings) > 1 or self._given_again():
-            self._shards.gate = self._doubtful
-        self._close_for_standby()
+        self._tell()
 
-    def _close_for_standby(self) -> None:
-        if self._shared.standby.is_due:
-            self._shards.gate = self._doubtful
+    def _tell(self) -> None:
+        self._shared.replicas.doubt(self._doubtful if len(self._rings) > 1 or self._given_again() else None)
 
     def standby_ended(self) -> None:
-        """Makes the next check read the store, and opens the gate if only the standby kept it closed.
-
-        The rings do not show the former standby shards. Those that the node does not serve would miss writes.
-        """
-        assert not self._shared.standby, "the gate would open for shards that lack writes"
+        """Makes the next check read the store, because the rings do not show the former standby shards."""
         self._checked = None
-        if len(self._rings) <= 1 and not self._given_again():
-            self._shards.gate = None
 
     @property
     def is_checked(self) -> bool:
@@ -129,10 +107,10 @@ class StaleMarker:
         self._rings, self._checked = [(epoch, None, lowered) for epoch, lowered in unchecked], None
 
     def clear(self) -> None:
-        """Drops all pending checks, and opens the gate."""
+        """Drops all pending checks."""
         self._rings, self._checked, self.handed = [], None, {}
         self._final = frozenset()
-        self._shards.gate = None
+        self._tell()
 
     @property
     def blocks(self) -> bool:
@@ -140,15 +118,10 @@ class StaleMarker:
         return self._shards.gate is not None
 
     def _doubtful(self, key: ShardKey) -> bool:
-        if key in self._final and not self._deleted(key):
-            return True
-        if self._shared.standby.is_due and key in self._shared.standby:
-            return True
         # The newest ring says where requests go; only those before it matter here.
-        return any(
-            ring is None or self._placer.locator(ring, lowered)(key.oid) != key.index
-            for _, ring, lowered in self._rings[:-1]
-        )
+        locator = self._placer.locator
+        earlier = ((at, locator(ring, lowered) if ring else None) for at, ring, lowered in self._rings[:-1])
+        return (key in self._final and not self._deleted(key)) or bool(excluded_in(key, earlier))
 
     async def check(self, lifted: bool) -> None:
         """Checks the store against all queued rings. Ends early if the node rejoins or the cluster is formatted.
@@ -173,7 +146,8 @@ class StaleMarker:
                         return
                     # If no node knows the epoch any more, the current ring stands in for it.
                     self._rings[at] = (epoch, known if known is not None else self._state.ring, lowered)
-            if self._shared.standby.is_due:
+            if self._shared.replicas.standby_ends:
+                self._tell()
                 return  # ``catch_up`` comes first, in the recovery that is pending
             rings, causes = list(self._rings), self._causes
             sequence = [ring for _, ring, _ in rings if ring is not None]
@@ -190,36 +164,15 @@ class StaleMarker:
             self._rings = self._rings[len(rings) :]
             self._checked = causes, sequence[-1]
             lifted = True
-        self._shards.gate = None
-        self._close_for_standby()
+        self._tell()
 
     def _keeps_all(self, rings: Sequence[Ring]) -> bool:
         """Whether the rings alone show that all shards of the last check belong here in each of them."""
-        state, me = self._state, self._state.me.id
+        state = self._state
         if self._checked is None or self._checked[0] != self._causes or not state.thin:
             return False
-        policies = {state.copy_policy, *state.vdis.policies} - {0}
-        for before, now in pairwise((self._checked[1], *rings)):
-            if not self._keeps_replicas(before, now):
-                return False
-            if before.places is now.places and now.vacancies.layout:
-                continue
-            # An epoch with the same storage nodes may have changed the redundancy of a volume.
-            moved = None if before.places is now.places else moves(before.plain, now.plain, state.widths)
-            coded = not all(follows_layout(policy, now.layout_zones) for policy in policies)
-            if moved is None or any(
-                me in old and (me not in new or (coded and old.index(me) != new.index(me))) for old, new in moved
-            ):
-                return False
-        return True
-
-    def _keeps_replicas(self, before: Ring, now: Ring) -> bool:
-        """Whether no layout takes a replica from this node by beginning or ending."""
-        if not now.vacancies.layout:
-            return not before.vacancies.layout
-        was_vacant = self._state.me.id in before.vacancies.vacant
-        is_same = now.vacancies.layout == (before.vacancies.layout or before.storage)
-        return is_same and (was_vacant or self._state.me.id not in now.vacancies.vacant)
+        policies = {state.copy_policy, *state.vdis.policies}
+        return keeps_all(state.me.id, (self._checked[1], *rings), policies, state.widths)
 
     def _last_valid(self, rings: Sequence[_Unchecked], *, same_epoch: bool) -> Callable[[ShardKey], int | None]:
         """A function that gives the last epoch in which a shard belonged here, or ``None`` if it does in all rings."""
@@ -228,13 +181,12 @@ class StaleMarker:
         handed, staged, standby = self.handed, self._shared.staged, self._shared.standby
 
         def last_valid(key: ShardKey) -> int | None:
-            for epoch, locate in locators:
-                if locate(key.oid) != key.index and key not in staged and key not in standby:
-                    if same_epoch or epoch == 1:
-                        return epoch
-                    add_to(handed.setdefault((epoch - 1, key.index), {}), bitmaps_of([key.oid]))
-                    return epoch - 1
-            return None
+            if not (epoch := excluded_in(key, locators)) or key in staged or key in standby:
+                return None
+            if same_epoch or epoch == 1:
+                return epoch
+            add_to(handed.setdefault((epoch - 1, key.index), {}), bitmaps_of([key.oid]))
+            return epoch - 1
 
         return last_valid
 

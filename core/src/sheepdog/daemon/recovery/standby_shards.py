@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from functools import partial
 
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.asking import NotUnderstood
-from sheepdog.daemon.recovery.differences import RUNS_MAX, content_of, runs_of
-from sheepdog.daemon.recovery.fetch import Ask, Finder, Found
-from sheepdog.daemon.recovery.patching import has_fingerprints, shard_from
+from sheepdog.daemon.recovery.coded import blocks_from, has_fingerprints, read_parts, shard_from
+from sheepdog.daemon.recovery.decide.answers import LIVE, Found
+from sheepdog.daemon.recovery.differences import content_of, runs_of
+from sheepdog.daemon.recovery.fetch import Ask, Finder
+from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import LIVE
-from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.wire.results import Result
 
@@ -37,7 +37,6 @@ class StandbyShards:
     :param _release: is ``ShardUndo.release``.
     """
 
-    _state: SheepState
     _shared: SharedState
     _finder: Finder
     _writer: ShardWriter
@@ -60,17 +59,16 @@ class StandbyShards:
             return Result.NO_OBJ
         if self._shared.generation != generation:
             return Result.OLD_NODE_VER
-        content, found = made
-        sparse = self._state.sparse(key.oid, reserve=found.reserved)
-        await self._writer.store_standby(key, content, sparse=sparse, vouched=found.vouched)
+        await self._writer.store_standby(key, made)
         return 0
 
-    async def _whole(self, key: ShardKey, placement: Placement) -> tuple[Buffer, Found] | None:
+    async def _whole(self, key: ShardKey, placement: Placement) -> Patch | None:
         if (found := await _ask_enough(self._finder.ask, key, placement, placement.shard_bytes)) is None:
             return None
-        return await self._executor.run(partial(shard_from, placement.scheme, found.parts, key.index)), found
+        content = await self._executor.run(partial(shard_from, placement.scheme, found.parts, key.index))
+        return Patch(len(content), [(0, content)], reserved=found.reserved, verified=found.vouched)
 
-    async def _patched(self, key: ShardKey, placement: Placement, stale: int) -> tuple[Buffer, Found] | None:
+    async def _patched(self, key: ShardKey, placement: Placement, stale: int) -> Patch | None:
         """The stale version with its outdated blocks replaced; ``None`` if the whole shard has to be read."""
         finder, scheme, size = self._finder, placement.scheme, placement.shard_bytes
         content = await self._executor.run(partial(content_of, self._writer.shards.store, key, stale))
@@ -79,19 +77,10 @@ class StandbyShards:
             return None
         ours = await self._executor.run(partial(finder.fingerprinter(key.oid, placement).of, content))
         runs = runs_of(fingerprints.differing(ours, shard_from(scheme, found.parts, key.index)), size)
-        if len(runs) > RUNS_MAX:
+        if len(parts := await read_parts(finder, key.oid, placement, found.sources, runs)) < len(found.sources):
             return None
-        if not runs:
-            return content, found
-        parts: dict[int, Buffer] = {}
-        for index, (node, _) in found.sources.items():
-            if (part := await finder.ask_ranges(node, ShardKey(key.oid, index), placement, LIVE, runs)) is None:
-                return None
-            parts[index] = part
-        blocks = memoryview(await self._executor.run(partial(shard_from, scheme, parts, key.index)))
-        for begin, end in runs:
-            content[begin:end], blocks = blocks[: end - begin], blocks[end - begin :]
-        return content, found
+        blocks = await self._executor.run(partial(blocks_from, scheme, parts, key.index, runs))
+        return Patch(size, blocks, base=lambda: content, reserved=found.reserved, verified=found.vouched)
 
 
 async def _ask_enough(ask: Ask, key: ShardKey, placement: Placement, length: int) -> Found | None:

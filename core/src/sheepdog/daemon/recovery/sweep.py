@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import anyio
@@ -56,33 +57,25 @@ logger = logging.getLogger(__name__)
 DELAY_S = 3.0  # so that several deletions in a row cause one sweep
 
 
+@dataclass(eq=False, repr=False)
 class Sweeper:
-    """Sweeps the objects of one node."""
+    """Sweeps the objects of one node.
 
-    def __init__(
-        self,
-        whole: Callable[[], bool],
-        references: ReferenceChecker,
-        finder: Finder,
-        lister: Lister,
-        state: SheepState,
-        placer: Placer,
-        shards: Shards,
-        executor: Executor,
-        batcher: Batcher,
-        spawn: Callable[..., None],
-    ) -> None:
-        """:param whole: returns whether the current epoch is clean."""
-        self._whole = whole
-        self._references = references
-        self._finder = finder
-        self._lister = lister
-        self._state = state
-        self._placer = placer
-        self._shards = shards
-        self._executor = executor
-        self._batcher = batcher
-        self._spawn = spawn
+    :param _whole: returns whether the current epoch is clean.
+    """
+
+    _whole: Callable[[], bool]
+    _references: ReferenceChecker
+    _finder: Finder
+    _lister: Lister
+    _state: SheepState
+    _placer: Placer
+    _shards: Shards
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Callable[..., None]
+
+    def __post_init__(self) -> None:
         self._due = False
         self._running = False
 

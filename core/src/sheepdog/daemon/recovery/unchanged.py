@@ -1,9 +1,4 @@
-"""Finds out which objects have changed since an epoch, from the ``change_record`` of the nodes.
-
-The answer is complete if some node that has recorded it took part in every change. This is so when the storage nodes
-of all zones but one have been members throughout, and every object has a shard outside that zone. For a returning node
-that zone is its own, so the other processes of its host may have been absent too.
-"""
+"""Finds out which objects have changed since an epoch, from the ``change_record`` of the nodes."""
 
 from __future__ import annotations
 
@@ -15,6 +10,7 @@ from typing import NamedTuple
 import anyio
 
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.recovery.decide.coverage import covers
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, bitmaps_of
 from sheepdog.daemon.recovery.peer_queries import Ask, RecordQuery
 from sheepdog.daemon.recovery.shared_state import SharedState
@@ -74,7 +70,12 @@ async def changed_in_absence(
             answers = await each({node.id: partial(record_of, node.id) for node in others})
         except SheepdogError as error:
             logger.debug("a node has not sent its record of changes: %s", error)
-    if not answers or not all(_covers(answer, me, others, alone=since == last) for answer in answers.values()):
+    own, asked = (me.id.text, me.zone), [(node.id.text, node.zone) for node in others]
+    if not answers or not all(
+        "changed" in one and own in map(tuple, one["nodes"])  # otherwise this node has another address or zone now
+        and covers(one["nodes"], asked, redundant=one["redundant"], idle=own if since == last else None)
+        for one in answers.values()
+    ):  # fmt: skip
         return None
     changed = bitmaps_of([*shared.notes.recall(), *shared.divergent.recent()])  # only this node may have these writes
     for answer in answers.values():
@@ -87,29 +88,14 @@ async def changed_since(ask: Ask, state: SheepState, since: int) -> Bitmaps | No
     """As ``changed_in_absence``, for the shards that a node which has stayed a member handed over after ``since``."""
     query, epoch = RecordQuery(state.ctime, since), state.epoch
     try:
-        answers = await each({node.id: partial(ask, node.id, query) for node in state.ring.storage})
+        answers = await each({(one.id.text, one.zone): partial(ask, one.id, query) for one in state.ring.storage})
     except SheepdogError:
         return None
-    complete = {node.text: one for node, one in answers.items() if "changed" in one and one["epoch"] == epoch}
-    if (own := complete.get(state.me.id.text)) is None:
-        return None
-    silent = {zone for name, zone in own["nodes"] if name not in complete}
-    if silent and (len(silent) > 1 or state.me.zone in silent or not own["redundant"]):
+    complete = {node: one for node, one in answers.items() if "changed" in one and one["epoch"] == epoch}
+    own = complete.get((state.me.id.text, state.me.zone))
+    if own is None or not covers(own["nodes"], complete, redundant=own["redundant"]):
         return None
     changed: Bitmaps = {}
     for answer in complete.values():
         add_to(changed, answer["changed"])
     return changed
-
-
-def _covers(answer: Fields, me: Node, asked: Sequence[Node], *, alone: bool) -> bool:
-    """Whether the asked nodes took part in every change, as far as this answer of one of them shows.
-
-    :param alone: this node has taken part in none.
-    """
-    if "changed" not in answer:
-        return False
-    rest = {(name, zone) for name, zone in answer["nodes"]} - {(node.id.text, node.zone) for node in asked}
-    if (me.id.text, me.zone) not in rest or any(zone != me.zone for _, zone in rest):
-        return False
-    return bool(answer["redundant"]) or (alone and len(rest) == 1)

@@ -23,7 +23,7 @@ from sheepdog.daemon.storage.shards import Shards
 class UnprovenReplicas:
     """Contains the objects whose local replica may lack an acknowledged write."""
 
-    def __init__(self, shards: Shards | None, placer: Placer, divergent: DivergentObjects) -> None:
+    def __init__(self, shards: Shards, placer: Placer, divergent: DivergentObjects) -> None:
         self._shards = shards
         self._placer = placer
         self._divergent = divergent
@@ -35,8 +35,7 @@ class UnprovenReplicas:
     def doubt_all(self, doubts: bool) -> None:
         """Begins or ends the doubt."""
         self._proven = set() if doubts else None
-        if self._shards is not None:
-            self._shards.withholds = self._withholds if doubts else None
+        self._shards.withholds = self._withholds if doubts else None
 
     def resynced(self, oid: int) -> None:
         """Records that the local replica has won a resync, or was replaced in one."""

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.recovery import bad_blocks, differences
+from sheepdog.daemon.recovery.decide.answers import LIVE, BadBlocks
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -20,7 +21,6 @@ from sheepdog.wire.without_zeros import HEAD_BYTES, PIECE_HEAD_BYTES, Held
 
 T = TypeVar("T")
 
-LIVE = 0xFFFFFFFF  # in place of the epoch of a stale version
 # The variant of a reply: the epoch of the version (0 for none), ``Progress.lossy``, the epoch of a removal, whether the
 # data is unverified, whether the node has active clients, whether the shard is reserved, and a value that depends on
 # the request's flag (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
@@ -188,7 +188,7 @@ class VersionReader:
         """As ``read``, but gives the fingerprints of all blocks."""
         return self._of_version(key, epoch, partial(printer.of_shard, self._store(), key))
 
-    def read_bad_blocks(self, key: ShardKey, epoch: int) -> tuple[tuple[int, bad_blocks.BadBlocks] | None, int]:
+    def read_bad_blocks(self, key: ShardKey, epoch: int) -> tuple[tuple[int, BadBlocks] | None, int]:
         """As ``read``, but gives the size and the bad blocks."""
         store = self._store()
         return self._of_version(key, epoch, lambda one: (size_of(store, key, one), bad_blocks.find(store, key, one)))

@@ -398,7 +398,7 @@ class Scrubber:
     async def _match(self, keys: list[ShardKey]) -> None:
         """Compares these replicas and shards with those on the other nodes. An outdated one matches its checksums."""
         batches, resyncer = self._recovery.batches, self._recovery.resyncer
-        for key in await batches.differing(keys) if batches is not None else ():
+        for key in await batches.differing(keys):
             placement = self._placer.placement(key.oid)
             await self._pace(placement.object_bytes * len(placement.replica_nodes))
             await self._compare(key, "its replicas differ, and each matches its own checksums")

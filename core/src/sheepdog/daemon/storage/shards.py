@@ -351,21 +351,6 @@ class Shards(ShardQueues):
         """True if there is certainly no such shard. Never waits; False proves nothing."""
         return self._engine is not None and key not in self._queues and self._engine.lacks(key)
 
-    def create_from(self, key: ShardKey, content: Callable[[], Buffer], sparse: bool, done: Done) -> None:
-        """As ``create``, with all the bytes that ``content()`` returns on a worker thread."""
-        if self.gate is not None and self._gated(key, done):
-            return
-        store, durable, before_flush = self.store, self.durable, self.before_flush
-        self.created(key)
-
-        def work() -> None:
-            data = content()
-            if durable:
-                before_flush()
-            store.create(key, data, offset_bytes=0, size_bytes=len(data), sparse=sparse, durable=durable)
-
-        self._change(key, work, done)
-
     @property
     def creates_in_groups(self) -> bool:
         """Whether ``create_in_group`` may be used: a new shard is atomic even before it is flushed."""
