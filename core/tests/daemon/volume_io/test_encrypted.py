@@ -265,6 +265,20 @@ async def test_unreadable_beginning(make_cluster, monkeypatch):
 
 
 @pytest.mark.anyio
+async def test_a_reader_never_gets_cipher_text(make_cluster):
+    """If the inode says that a volume is encrypted, it does not open without its header, not even for reading."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", 12 * MiB)
+    await put_header(stored, "vm")
+    volumes = plain(stored, cluster)
+    await write(await volumes.open("vm"), 4 * MiB, b"d" * 4096)
+
+    del cluster.objects[cluster.working("vm") << 32]
+    with pytest.raises(StoreError, match="its LUKS2 header is unreadable"):
+        await volumes.open("vm", read_only=True)
+
+
+@pytest.mark.anyio
 @pytest.mark.parametrize("bad", [0, 4096, COPY_BYTES, 2 * COPY_BYTES - 4096])
 async def test_a_bad_block_in_one_copy_of_the_header(make_cluster, monkeypatch, bad):
     """The other copy opens the volume."""

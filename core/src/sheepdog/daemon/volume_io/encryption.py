@@ -209,12 +209,15 @@ class DecryptedVolumes:
         """:raises SheepdogError: the volume's encryption is unsupported, or cannot be determined."""
         name = volume.info.name
         begin: Buffer = b""
-        if await self._recorded(volume.info.vid) == PLAIN:  # that never changes, so its start need not be readable
+        record = await self._recorded(volume.info.vid)
+        if record == PLAIN:  # that never changes, so its start need not be readable
             return None
         try:
             if volume.info.size_bytes > HEADER_BYTES_MIN:
                 begin = await _read_head(lambda offset, length: completed(partial(volume.read, offset, length)))
         except StoreError as error:
+            if record == ENCRYPTED:
+                raise StoreError(f"volume {name} is encrypted, and its LUKS2 header is unreadable ({error})") from error
             if volume.read_only:
                 return None  # so that an operator can save what is left
             raise StoreError(
