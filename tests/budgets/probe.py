@@ -8,7 +8,7 @@ Otherwise the sheep runs as usual until the test sends ``hold``. From then on un
 * The event loop runs only during a ``step``, which ends when the node has nothing left to do.
 * Work for worker threads starts when the loop is idle, one piece at a time.
 * Timers of ``BACKGROUND_S`` or more wait for ``fire_timers``. That stops all periodic work.
-* Raft heartbeats that were still under way wait too, until another entry follows them.
+* Raft entries that were still under way, such as heartbeats and reports, wait too. No guest request needs one.
 * The node's clock advances only by the delays of the timers that fire. So no request is late, and no peer is silent.
 
 So the order of events does not depend on the machine's speed. Only the threads in ``BACKGROUND_THREADS`` run freely,
@@ -37,7 +37,6 @@ from sheepdog.model.ring import Ring
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog_cli.sheep import main
 from sheepdog_cluster_raft.driver import RaftSession
-from sheepdog_cluster_raft.log import Kind
 
 real_time = time.monotonic
 
@@ -216,7 +215,7 @@ class Probe:
 
     def _deliver_later(self, session, entry):
         self._entries.append((session, entry))
-        if not self._holding or entry.kind is not Kind.BEAT:
+        if not self._holding:
             self._deliver()
 
     def _deliver(self):
