@@ -25,13 +25,12 @@ class Healed:
     @property
     def is_quiet(self):
         """No node has a change in flight, knows of one that was interrupted, or recovers, as it does after a move."""
-        sheep = [one.sheep for one in self._watch.members()]
+        watch = self._watch
+        sheep, running = [one.sheep for one in watch.members()], filter(None, map(watch.running, watch.world.nodes()))
+        if any(one.sheep and (one.sheep.gateway.in_flight or one.sheep.divergent.in_flight) for one in running):
+            return False  # witnesses have guests too
         return len({one.state.epoch for one in sheep}) == 1 and not any(
-            one.gateway.in_flight
-            or len(one.divergent.oids)
-            or one.gateway.shards.changing()
-            or not one.recovery.whole()
-            for one in sheep
+            len(one.divergent.oids) or one.gateway.shards.changing() or not one.recovery.whole() for one in sheep
         )
 
     def check(self):
