@@ -14,6 +14,8 @@ import pytest
 from sheepdog.errors import ConfigError, StoreDamaged, StoreDeviceError
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import files, integrity, salvage
+from sheepdog_store_packs.index import Index
+from sheepdog_store_packs.inspection import Inspection
 
 from .helpers import BLOCK, create, key, packs, snapshot, stored_blocks, thin_store, use_small_files
 
@@ -342,6 +344,23 @@ def test_a_disk_that_damages_its_index_again_and_again_fails(disk, monkeypatch):
             os.unlink(disk / "packs/index.db")
             store.integrity.check()
             readable(store)
+
+
+def test_a_repair_that_meets_a_passing_error_is_completed(disk, monkeypatch):
+    """The first read of the new index fails. The disk then takes writes again."""
+    store = filled(disk)
+
+    def fail_once(index):
+        monkeypatch.undo()
+        raise index.damaged("a passing error")
+
+    monkeypatch.setattr(Inspection, "state", lambda _: None)
+    monkeypatch.setattr(Index, "packs", fail_once)
+    store._disks.open[0].index.damaged("a passing error")
+    store.integrity.repairing(lambda: create(store, NEW, b"new", durable=True))
+
+    assert get(store, NEW) == b"new"
+    store.close()
 
 
 def test_a_failed_disk_is_no_damaged_index(disk, monkeypatch, caplog):

@@ -123,6 +123,7 @@ def test_no_write_without_the_flush(node, monkeypatch):
 
 def test_read_meets_a_new_epoch(node, monkeypatch):
     """A shard that may have become outdated while the read waited is not served."""
+    get(node.store, KEYS[0])  # opens its pack
     monkeypatch.setattr(node.packs, "try_read_into", Mock(return_value=None))
     node.shards._ring = Mock(start_read=lambda *call: node.submit(int, lambda *_: call[-1](BLOCK)) or True)
     answers = node.ask(node.shards.read, [(KEYS[0], BLOCK, BLOCK)], lambda: setattr(node.shards, "gate", bool))

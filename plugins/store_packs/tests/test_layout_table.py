@@ -67,6 +67,7 @@ def test_no_query_once_the_table_is_filled(restarted, monkeypatch):
         fill(store)
         for one in KEYS[::2]:
             store.write(one, DATA, offset_bytes=BLOCK, durable=False)
+        create(store, key(3), DATA)  # begins a pack
         store.upkeep()
         patch.setattr(Index, "_query", Mock(side_effect=AssertionError("a query")))
 

@@ -1,8 +1,9 @@
 """Replicas that are created on the event loop, and the marks for which their log entries stand in."""
 
+import os
 import random
 import shutil
-from contextlib import closing
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -95,8 +96,37 @@ def test_a_new_replica_needs_no_query_and_no_flush(node, monkeypatch):
     assert get(node.store, key(1)) == get(node.store, key(2)) == (bytes(BLOCK + 5) + b"abc").ljust(SIZE, b"\0")
 
 
-def test_replacements_are_freed_in_batches(node):
+def test_the_event_loop_touches_no_file(node, monkeypatch, tmp_path):
+    """A disk may hang. New blocks wait in memory, and what needs a larger pack is left to a worker thread."""
+    node.packs.upkeep()  # closes the files
+    with monkeypatch.context() as patch:
+        for name in ("open", "pwrite", "ftruncate"):
+            patch.setattr(os, name, lambda *_, name=name: pytest.fail(f"{name} was called"))
+        patch.setattr(PackFiles, "write", lambda *_: pytest.fail("a pack was written"))
+        assert node.packs.try_create(key(1), DATA, 0, SIZE) and node.packs.try_share(key(2), key(1), SIZE)
+        assert node.packs.try_write(key(2), DATA, offset_bytes=BLOCK)
+        assert node.packs.try_read_into(key(999), memoryview(bytearray(BLOCK)), offset_bytes=0) is None
+        assert not all(node.packs.try_create(key(3, index), DATA, 0, SIZE) for index in range(20))
+
+    assert get(node.store, key(2))[: 3 * BLOCK] == 2 * DATA + bytes(BLOCK)
+    node.store.sync([key(2)])
+    with closing(Node(killed(tmp_path / "node", tmp_path / "crashed"))) as again:
+        assert get(again.store, key(2))[: 3 * BLOCK] == 2 * DATA + bytes(BLOCK)
+
+
+def test_a_nearly_full_disk_takes_new_blocks_first(node, monkeypatch):
+    """The write must fail before it is acknowledged, so it is left to a worker thread."""
+    monkeypatch.setattr(PackFiles, "has_room", lambda _, length: length <= SIZE)
+
+    assert not node.packs.try_create(key(1), DATA, 0, SIZE)
+    assert not node.packs.try_write(key(999), DATA, offset_bytes=BLOCK)
+    assert node.packs.try_write(key(999), DATA, offset_bytes=0)
+
+
+def test_replacements_are_freed_in_batches(node, monkeypatch):
     """Small replicas are replaced inline, and ask for a reclaim. Without one, the inline way closes."""
+    monkeypatch.setattr("sheepdog_store_packs.files.GROWTH_BYTES", 8 * SOON_MAX * SIZE)
+    node.packs._disks.open[0].files.grow(1 << 20, nullcontext(), pytest.fail)
     assert all(node.packs.try_create(key(1), DATA, 0, SIZE) for _ in range(4 * SOON_MAX + 1))
     assert node.packs.reclaim_wanted and not node.packs.try_create(key(1), DATA, 0, SIZE)
 
@@ -139,7 +169,7 @@ def test_a_failed_creation_leaves_nothing(node, monkeypatch):
 
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
         patch.setattr(PackFiles, "write", refuse)
-        node.packs.try_create(key(1), DATA, 0, SIZE)
+        create(node.packs, key(1), DATA, SIZE)
     node.store.upkeep()
 
     assert not node.store.exists(key(1)) and stored_blocks(node.disk) == 1

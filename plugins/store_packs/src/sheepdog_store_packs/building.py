@@ -124,27 +124,27 @@ def build(
         raise
 
 
-def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview, former: Layout | None) -> None:
-    """The fast path of ``build`` for a few whole blocks that are not zero, and no relatives."""
-    first, count = offset >> 12, len(data) >> 12
-    plain = not (offset | len(data)) & INSIDE and 0 < len(data) <= writing.LOGGED_BYTES_MAX
-    if not plain or any(_ZERO_BLOCK.startswith(data[at << 12 : at + 1 << 12]) for at in range(count)):
-        build(disk, name, Content(size, [(offset, data)]), former=former)
-        return
-    disk.check_room(name, len(data))
-    serial = disk.new_serial()
+def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview, former: Layout | None) -> bool:
+    """The fast path of ``build`` for a few blocks and no relatives. It touches no file, or else returns False."""
+    if (offset | len(data)) & INSIDE and data:
+        padded = bytes(offset & INSIDE) + data + bytes(-(offset + len(data)) & INSIDE)
+        offset, data = offset & ~INSIDE, memoryview(padded)[: size - (offset & ~INSIDE)]
+    starts = range(0, len(data), BLOCK_BYTES)
+    marks = bytearray([not _ZERO_BLOCK.startswith(data[at : at + BLOCK_BYTES]) for at in starts])
+    if len(data) > writing.LOGGED_BYTES_MAX or not disk.may_hold_new_blocks():
+        return False
+    first, serial = offset >> 12, disk.new_serial()
     layout = Layout(size, serial, serial)
     with disk.lock:  # no record has the slot without the layout
-        layer = disk.new_slot(layout)
-        slot = layout.slots[layer]
-        try:
-            change = writing.store_new(disk, name.oid, slot, first, data, checksums_of(data), logged=True)
-        except BaseException:
-            disk.set_due(serial, lock_number(name.oid))  # frees the slot
-            raise
-        disk.add_changes((change,))
-        layout.layers[first : first + count] = bytes([layer]) * count
+        if 1 in marks and not disk.try_new_slot(layout):
+            return False
+        for begin, end in marked_runs(marks):
+            piece, (layer,) = data[begin << 12 : end << 12], layout.private
+            change = writing.hold_new(name.oid, layout.slots[layer], first + begin, piece, checksums_of(piece))
+            disk.add_changes((change,))
+            layout.layers[first + begin : first + end] = bytes([layer]) * (end - begin)
         replace(disk, name, layout, former)
+    return True
 
 
 class _Builder:
@@ -163,10 +163,7 @@ class _Builder:
     def _own_layer(self) -> int:
         layout = self.layout
         if not layout.private:
-            with self._disk.lock:
-                # The log may get the slot before the layout exists, and a crash must not leak it.
-                self._disk.set_due(layout.family, lock_number(self._name.oid))
-                self._disk.new_slot(layout)
+            self._disk.new_slot(layout, lock_number(self._name.oid))
         return min(layout.private)
 
     def reserve(self) -> None:

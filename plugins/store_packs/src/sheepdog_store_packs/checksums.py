@@ -140,8 +140,10 @@ class SideFiles:
     # ---- reads
 
     def read(self, address: int, count: int, *, wait: bool) -> array[int] | None:
-        """The checksums of ``count`` blocks. Without ``wait``, ``None`` if the page cache lacks them."""
+        """The checksums of ``count`` blocks. Without ``wait``, ``None`` unless the file is open and cached."""
         file = self._open.get(address >> 32)
+        if file is None and not wait:
+            return None
         if file is None and (file := self._file(address >> 32)) is None:
             return array("I", bytes(4 * count))
         raw = memoryview(bytearray(4 * count))

@@ -22,7 +22,7 @@ from sheepdog_store_packs import salvage
 from sheepdog_store_packs.changes import BlockChange, Kind
 from sheepdog_store_packs.constants import DIRECTORY_MODE
 from sheepdog_store_packs.index import Index, unreadable_file
-from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, lock_number
+from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, lock_number
 from sheepdog_store_packs.layout_table import pack_row
 from sheepdog_store_packs.oid_filter import OidFilter
 from sheepdog_store_packs.records import Slot, columns
@@ -64,6 +64,7 @@ class PackDisk(OpenedDisk):
             self.table.filled_to, self._oids = None, OidFilter(0)
             for name in self.pending.shards:
                 self._oids.add(name.oid)
+        self._is_loaded = True
 
     def lock_of(self, number: int) -> threading.Lock:
         """The lock of a family, by its ``lock_number``."""
@@ -97,7 +98,7 @@ class PackDisk(OpenedDisk):
                 self._stopped = False
 
     def rewrite_index(self) -> None:
-        """Replaces the index with a new database that has the trusted rows. The disk must be ``stopped``."""
+        """Replaces the index with a new database that has the trusted rows, while ``stopped``. ``reload`` follows."""
         self.disk.check()
         unreadable_file(self.directory)  # waits for a passing error to end
         with self.index.inspected() as found:
@@ -120,8 +121,13 @@ class PackDisk(OpenedDisk):
                 self._note_packs(self.files.packs)  # their rows are written again
                 return
             self.lost.clear()
-        self.files.close()
-        self._load()
+        self._is_loaded = False
+
+    def reload(self) -> None:
+        """Reads the disk's state again if the index was started anew, also after an attempt that has failed."""
+        if not self._is_loaded:
+            self.files.close()
+            self._load()
 
     # ---- lookups
 
@@ -285,18 +291,31 @@ class PackDisk(OpenedDisk):
             self._serial = max(self._serial + 1, time.time_ns())
             return self._serial
 
-    def new_slot(self, layout: Layout) -> int:
-        """Adds a private layer to the layout, and returns its number."""
+    def new_slot(self, layout: Layout, due: int | None = None) -> int:
+        """Adds a private layer to the layout, and returns its number. The caller must not hold ``lock``.
+
+        :param due: the number of the family's lock, if the log may get the slot before the layout. The family is then
+            due, so that a crash does not leak the slot.
+        """
+        while not (layer := self.try_new_slot(layout, due)):
+            self.files.grow(layout.size, self.lock, lambda pack: self._note_packs((pack,)))
+        return layer
+
+    def try_new_slot(self, layout: Layout, due: int | None = None) -> int:
+        """As ``new_slot``, if no file has to change for it. Otherwise returns ``HOLE``."""
         with self.lock:  # a record must know every slot below the end that it has
-            try:
-                slot = self.files.allocate(layout.size)
-            except BaseException:
-                self._note_packs((self.files.end >> 32,))  # it may have been created
-                raise
+            if (slot := self.files.allocate(layout.size)) is None:
+                return HOLE
+            if due is not None:
+                self.set_due(layout.family, due)
             self.note_slot(slot, Slot(layout.family, len(layout.layers) << 12, layout.reserved))
             layer = layout.add_layer(slot)
             layout.private |= {layer}
         return layer
+
+    def may_hold_new_blocks(self) -> bool:
+        """Whether there is so much room that new blocks need not take their space before they are acknowledged."""
+        return self.files.has_room(self.log.capacity)
 
     def check_room(self, name: Name, length: int) -> None:
         """:raises StoreFull: the disk is too full for ``length`` new bytes of a guest's data."""

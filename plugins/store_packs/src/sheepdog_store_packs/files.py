@@ -14,7 +14,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -85,6 +85,7 @@ class PackFiles:
         self._names_lock = threading.Lock()
         self._named = self._names_flushed = 0  # the last pack that was created, and the last one with a durable name
         self._grown = 0  # size of the pack that is being filled
+        self._growing = threading.Lock()
         self._bad_places: set[int] = set()
         self._closed = False
         self.side = SideFiles(disk, directory)
@@ -314,6 +315,10 @@ class PackFiles:
             raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
         return file
 
+    def file_if_open(self, pack: int) -> Ticket | None:
+        """As ``file``, for the event loop. Opening a file may read its directory or its inode from the disk."""
+        return self._open.get(pack)
+
     def close_idle(self) -> None:
         self._open.clear()
         self.side.close_idle()
@@ -326,28 +331,53 @@ class PackFiles:
 
     # ---- space
 
-    def allocate(self, size: int) -> int:
-        """The address of a new slot, which reads as zeros and takes no space. One call at a time."""
-        size = (size + INSIDE) & ~INSIDE
-        if self._closed:
-            raise StoreBusy(f"{self._disk.path} is no longer in use")
+    def _next_offset(self, size: int) -> int:
+        """Where a slot of this size would begin in the pack that is being filled; 0 if it needs a new pack."""
         filled = self.end & OFFSET_MASK
         if filled and size and not size % ALIGNED_BYTES:
             filled += (STAMP_BYTES - filled) % ALIGNED_BYTES
-        if filled and (filled + size > PACK_BYTES + STAMP_BYTES or self.end >> 32 in self.losses):
-            self.end, filled = ((self.end >> 32) + 1) << 32, 0
-        while not filled and os.path.lexists(self.path(self.end >> 32)):
-            self.end += 1 << 32
-        pack, filled = self.end >> 32, filled or self._create(self.end >> 32)
-        self.end = max(self.end, pack << 32 | STAMP_BYTES)
-        if filled + size > self._grown:
-            self._grow(pack, filled + size)
+        is_full = filled > STAMP_BYTES and filled + size > PACK_BYTES + STAMP_BYTES
+        return 0 if is_full or self.end >> 32 in self.losses else filled
+
+    def allocate(self, size: int) -> int | None:
+        """The address of a new slot, which reads as zeros and takes no space. ``None`` if ``grow`` has to come first.
+
+        It touches no file. The caller holds the disk's lock.
+        """
+        size = (size + INSIDE) & ~INSIDE
+        if self._closed:
+            raise StoreBusy(f"{self._disk.path} is no longer in use")
+        pack, filled = self.end >> 32, self._next_offset(size)
+        if not filled or filled + size > self._grown:
+            return None
         self.end = (pack << 32 | filled) + size
         self.packs[pack] = Pack(filled + size, 0, self.packs[pack].version)
         return self.end - size
 
+    def grow(self, size: int, lock: AbstractContextManager[object], created: Callable[[int], None]) -> None:
+        """Extends or creates a pack for a slot of this size. Another thread may take that room first.
+
+        :param lock: that of the disk. It is free while a file changes, because the event loop needs it.
+        :param created: gets the number of a new pack, with the lock.
+        """
+        size = (size + INSIDE) & ~INSIDE
+        with self._growing:
+            with lock:
+                end, filled = self.end, self._next_offset(size)
+            pack = end >> 32
+            if not filled:
+                pack, filled, end = self._create(end + OFFSET_MASK >> 32), STAMP_BYTES, STAMP_BYTES
+                with lock:
+                    self.end, self.packs[pack] = pack << 32 | STAMP_BYTES, Pack(STAMP_BYTES)
+                    self._named, self._grown = pack, STAMP_BYTES
+                    created(pack)
+            if filled + size > self._grown:
+                self._extend(pack, end & OFFSET_MASK, filled + size)
+
     def _create(self, pack: int) -> int:
-        """Returns the offset of its first slot."""
+        """Creates the first pack from this number on that has no file yet, and returns its number."""
+        while os.path.lexists(self.path(pack)):
+            pack += 1
         with self._errors("creating a pack"):
             self._disk.check()
             fd = os.open(self.path(pack), os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
@@ -358,18 +388,16 @@ class PackFiles:
                 raise
             finally:
                 os.close(fd)
-        self._named, self._grown = pack, STAMP_BYTES
-        self.packs[pack] = Pack(STAMP_BYTES)
-        return STAMP_BYTES
+        return pack
 
-    def _grow(self, pack: int, needed: int) -> None:
+    def _extend(self, pack: int, used: int, needed: int) -> None:
         with self._errors("creating a pack"):
-            file = self._checked(pack, self.end & OFFSET_MASK)
+            file = self._checked(pack, used)
             grown = -(-(needed - STAMP_BYTES) // GROWTH_BYTES) * GROWTH_BYTES + STAMP_BYTES
             os.ftruncate(file.fd, grown)
         self.side.reserve(pack, grown)
-        self._grown = grown
         self._dirty.setdefault(pack, file)
+        self._grown = grown
 
     def has_room(self, length: int) -> bool:
         """Whether so many new bytes leave room for what cannot be refused: the index, epochs and block maps."""
@@ -506,10 +534,9 @@ class PackFiles:
 
     def read_cached(self, address: int, buffer: memoryview) -> bool:
         """Whether the page cache has filled the buffer. If not, the kernel may have begun to read ahead."""
-        if not self._nowait:
-            return False
         pack, offset = address >> 32, address & OFFSET_MASK
-        file = self._open.get(pack) or self.file(pack)
+        if not self._nowait or (file := self._open.get(pack)) is None:
+            return False
         if file and (cached := native_io.read_cached(file, buffer, offset)) is not False:
             return bool(cached)
         try:
@@ -525,10 +552,8 @@ class PackFiles:
         :param parts: an address, and the begin and end of its range.
         :raises Unreadable: as ``read``.
         """
-        opened = self._open.get
-        native_parts = tuple(
-            [(opened(at >> 32) or self.file(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts]
-        )
+        opened = self.file if wait else self._open.get
+        native_parts = tuple([(opened(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts])
         if self._nowait and all(part[0] for part in native_parts):
             if native_io.read_parts(native_parts, buffer, wait):
                 return True

@@ -93,6 +93,7 @@ class PackIntegrity(Integrity):
         try:
             if disk.alarm.about_index:
                 disk.rewrite_index()
+            disk.reload()
             disk.files.check()
             lost = dict(_lost_shards(disk, unwritten=False))
             if lost:

@@ -133,10 +133,8 @@ class PackedReads(ChecksummedStore, DirectFiles):
         slot = layout.slots[layers[0]]
         if any(change.held for change in disk.blocks.unapplied.get(slot, ())):
             return None
-        try:
-            return disk.files.file(slot >> 32), (slot & OFFSET_MASK) + offset
-        except StoreError:
-            return None
+        file = disk.files.file_if_open(slot >> 32)
+        return None if file is None else (file, (slot & OFFSET_MASK) + offset)
 
     def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
         return CLOSED

@@ -170,9 +170,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
                 ready = disk.lacks(key[0])
             else:
                 ready = _is_small(former) and self._disks.reclaimer(disk).try_defer(former.family, number)
-            if ready:
-                building.build_small(disk, name, size, offset, memoryview(data), former)
-            return ready
+            return ready and building.build_small(disk, name, size, offset, memoryview(data), former)
         finally:
             disk.lock_of(number).release()
 

@@ -1,7 +1,8 @@
 """Writes to a shard that exists, and discards its blocks. The caller holds the family's lock.
 
 A private block is overwritten in place, once the log has the change (``blocks``). Any other block moves to a private
-slot. No durable layout names its new place, so the data goes there at once, which also allocates the space.
+slot. No durable layout names its new place, so the data may go there at once, which also allocates the space. The event
+loop never writes to a file, because the disk may hang: it holds such blocks like the others, if there is ample room.
 
 The log takes the data of a small write. For a large one it takes only the checksums, and the pack is flushed.
 """
@@ -44,7 +45,7 @@ def overwrite_small(disk: PackDisk, oid: int, layout: Layout, data: memoryview, 
 def write(
     disk: PackDisk, name: Name, layout: Layout, data: memoryview, offset: int, *, wait: bool = True, syncs: bool = False
 ) -> bool:
-    """Replaces bytes. Without ``wait``, it changes nothing and returns False if it would have to read from the disk.
+    """Replaces bytes. Without ``wait``, it changes nothing and returns False if it would have to wait for the disk.
 
     :param syncs: the caller syncs the object before it reuses the buffer, or else calls ``copy_borrowed_data``.
     :raises StoreFull: the shard has not changed.
@@ -75,15 +76,15 @@ def write(
     if not moved:
         disk.add_changes(changes)
         return True
-    disk.check_room(name, sum(end - begin for begin, end in moved) << 12)
-    if not layout.private:
-        if not wait and len(layout.slots) > LAYERS_MAX:
-            return False
-        layout = _with_private_layer(disk, name, layout)
+    if wait:
+        disk.check_room(name, sum(end - begin for begin, end in moved) << 12)
+        layout = layout if layout.private else _with_private_layer(disk, name, layout)
+    elif not (logged and disk.may_hold_new_blocks() and (layout.private or _try_private_layer(disk, name, layout))):
+        return False
     slot, new = layout.slots[target := min(layout.private)], layout.layers[first : first + len(sums)]
     for begin, end in moved:
-        piece = data[begin << 12 : end << 12]
-        changes.append(store_new(disk, name.oid, slot, first + begin, piece, sums[begin:end], logged=logged))
+        run = name.oid, slot, first + begin, data[begin << 12 : end << 12], sums[begin:end]
+        changes.append(store_new(disk, *run, logged=logged) if wait else hold_new(*run))
         new[begin:end] = bytes([target]) * (end - begin)
     if flushed := syncs and disk.durable and not logged:
         disk.files.flush((slot >> 32,))  # here, so that the append need not make other writers wait for it
@@ -107,6 +108,11 @@ def store_new(
                 raise
     kind, kept = (Kind.DATA, bytes(data)) if logged else (Kind.STORED, b"")
     return BlockChange(kind, oid, slot, first, len(data), sums, kept)
+
+
+def hold_new(oid: int, slot: int, first: int, data: memoryview, sums: array[int]) -> BlockChange:
+    """As ``store_new``, but the data reaches the pack after the log."""
+    return BlockChange(Kind.DATA, oid, slot, first, len(data), sums, bytes(data), True)
 
 
 def _moving(name: Name, layout: Layout, layers: bytearray, data: memoryview) -> bytearray:
@@ -166,6 +172,13 @@ def _whole_blocks(
     if unverified:
         disk.blocks.note(sums)
     return wide, sums
+
+
+def _try_private_layer(disk: PackDisk, name: Name, layout: Layout) -> bool:
+    """Gives the layout a new slot, if that touches no file."""
+    if added := len(layout.slots) <= LAYERS_MAX and bool(disk.try_new_slot(layout)):
+        disk.put(name, layout)
+    return added
 
 
 def _with_private_layer(disk: PackDisk, name: Name, layout: Layout) -> Layout:

@@ -6,6 +6,7 @@ only look: they change nothing, take no time and draw no random number. A damage
 """
 
 from .acknowledgements import Acknowledgements
+from .event_loop import EventLoop
 from .files import Files
 from .healed import Healed
 from .kills import Kills
@@ -25,6 +26,7 @@ class Rules:
         self.raft = Raft(world)
         Packs(watch)
         Files(watch)
+        EventLoop(watch)
         self.now, self.acknowledgements = watch.now, Acknowledgements(watch, Replicas(watch))
         Snapshots(watch, self.acknowledgements)
         Kills(watch, self.acknowledgements)

@@ -129,9 +129,10 @@ class VersionServer:
 
         cached = None
         with suppress(SheepdogError):  # the worker thread meets the same error, and reports it
-            cached = shards.store.try_read_into(key, view, offset_bytes=offset)
+            if shards.store.try_summary(key):  # all its checksums are known, and in memory
+                cached = shards.store.try_read_into(key, view, offset_bytes=offset)
         if cached is not None:
-            done(0, described(cached, LIVE))
+            done(0, (cached, LIVE, True, reader.reserved(key, LIVE)))
         else:
             shards.submit(lambda: described(*reader.read(key, epoch, view, offset)), done)
 

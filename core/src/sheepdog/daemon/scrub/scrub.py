@@ -428,7 +428,8 @@ class Scrubber:
                     unknown += part.count
             size = await self._executor.run(partial(store.size, key))
             # The holes need checksums too. Otherwise the shard is compared with those on the other nodes.
-            complete = not unknown and (known >= size or store.vouched(key, offset_bytes=0, length_bytes=size))
+            vouched = partial(store.vouched, key, offset_bytes=0, length_bytes=size)
+            complete = not unknown and (known >= size or await self._executor.run(vouched))
         except ShardCorrupt as error:
             self._unlist(key)  # so that its repair is tried again
             self.found(error)
