@@ -6,7 +6,10 @@ import time
 
 import pytest
 
+from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient
+from sheepdog.model.settings import INCOMPLETE
+from sheepdog.wire import commands
 
 MiB = 1 << 20
 WRITE, DISC = 1, 2
@@ -66,3 +69,22 @@ def test_nothing_is_dropped_at_the_end(cluster, end, length):
     while end == "deaf" and right(address, name, length) < COUNT and time.monotonic() < deadline:
         time.sleep(0.1)
     assert right(address, name, length) == COUNT
+
+
+def test_every_listed_export_opens(cluster):
+    """The listing leaves out a volume that is being filled, and names a snapshot by its id if a volume has its name."""
+    for name in ("listed", "listed@monday", "filling"):
+        cluster.dog("vdi", "create", name, "1000001")
+    cluster.dog("vdi", "snapshot", "-s", "monday", "listed")
+    with Client(cluster.sheep[0].address) as api:
+        api.send_command(commands.Set(changes=[[INCOMPLETE, b"filling", "is being imported", None]]))
+
+    with NbdClient.connect(address := f"127.0.0.1:{cluster.sheep[0].nbd_port}") as client:
+        names = [name for name, _ in client.list_exports()]
+
+    assert [name for name in names if name.startswith(("list", "fill"))] == ["listed@1", "listed", "listed@monday"]
+    for name in names:
+        with NbdClient.connect(address) as client:
+            size = client.query(name).size_bytes
+            assert client.go(name).size_bytes == size == sum(length for _, length, _ in client.map())
+            assert len(client.read(size - 1, 1)) == 1

@@ -83,6 +83,8 @@ class VolumeInfo:
     """Whether it is stored encrypted. Reads and writes through this API use plain text."""
     locked: bool = False
     """Whether this node lacks its key, and so cannot open it."""
+    incomplete: bool = False
+    """Whether it cannot be opened until a restore or an import has ended. Only ``list`` says so (since API 1.5)."""
 
 
 class Volume(Protocol):
@@ -169,7 +171,7 @@ class Volumes(Protocol):
     """The volumes of the cluster, as a front end sees them."""
 
     async def list(self) -> Sequence[VolumeInfo]:
-        """Everything that can be opened, ordered by name and snapshot id."""
+        """Volumes and snapshots, by name and snapshot id. Each opens, unless it is ``locked`` or ``incomplete``."""
 
     async def open(
         self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""

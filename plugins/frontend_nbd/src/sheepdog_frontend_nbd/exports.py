@@ -67,7 +67,14 @@ def describe(info: VolumeInfo) -> str:
 
 async def list_exports(volumes: Volumes) -> Sequence[tuple[str, str]]:
     """(name, description) of everything that can be opened."""
-    return [(export_name(info), describe(info)) for info in await volumes.list()]
+    found = await volumes.list()
+    exports = {info.name: info for info in found if not info.snapshot}
+    for info in found:
+        if info.snapshot:  # a volume may have the name of a snapshot's export, and wins
+            free = [name for name in (export_name(info), f"{info.name}@{info.snap_id}") if name not in exports]
+            exports |= dict.fromkeys(free[:1], info)
+    ordered = sorted(exports.items(), key=lambda export: (export[1].name, export[1].snap_id))
+    return [(name, describe(info)) for name, info in ordered if not info.incomplete]
 
 
 async def open_requested(volumes: Volumes, name: str, *, read_only: bool, user: str) -> tuple[Volume, bool]:

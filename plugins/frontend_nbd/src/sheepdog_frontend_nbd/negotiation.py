@@ -30,6 +30,7 @@ from sheepdog_frontend_nbd import protocol
 from sheepdog_frontend_nbd.bitmaps import WILDCARDS, Bitmaps
 from sheepdog_frontend_nbd.connection import Connection, Spawn
 from sheepdog_frontend_nbd.exports import RECONNECT, decode, describe, encode, export_name, list_exports, open_requested
+from sheepdog_frontend_nbd.last_sector import Resize, padded, padded_info
 from sheepdog_frontend_nbd.protocol import (
     BASE_ALLOCATION,
     BASE_ALLOCATION_ID,
@@ -87,6 +88,7 @@ class Negotiation:
     :param opened: called when the client has opened an export.
     :param changed_blocks: without it, there are no dirty bitmaps.
     :param reconnects: shared by all connections of a server.
+    :param resize: without it, exports are not rounded up to whole sectors.
     """
 
     def __init__(
@@ -103,7 +105,9 @@ class Negotiation:
         opened: Callable[[], None] = lambda: None,
         changed_blocks: ChangedBlocks | None = None,
         reconnects: Reconnects | None = None,
+        resize: Resize | None = None,
     ) -> None:
+        self._resize = None if read_only else resize
         self._opened = opened
         self._connection = connection
         connection.negotiation = self
@@ -226,6 +230,8 @@ class Negotiation:
     async def _serve(self, name: bytes) -> Volume:
         """Opens the export and its bitmaps, and hands them to the connection. The caller replies without an await."""
         volume, reconnects = await self._open(name)
+        if self._resize is not None:
+            volume = padded(volume, self._resize, self.spawn)
         has_contexts = self._structured and self._contexts_of == name
         bitmaps = {}
         opened = AsyncExitStack()
@@ -277,6 +283,8 @@ class Negotiation:
     async def _info(self, code: int, name: bytes, kinds: list[int]) -> None:
         connection = self._connection
         info = await self._describe(name) if code == Option.INFO else (await self._serve(name)).info
+        if self._resize is not None and not info.snapshot:
+            info = padded_info(info)
         flags = export_flags(read_only=self._read_only or info.snapshot, structured=self._structured)
         replies = [protocol.export_info(code, info.size_bytes, flags), protocol.block_size_info(code)]
         if Info.NAME in kinds:

@@ -71,6 +71,7 @@ class _Server:
         self._volumes = context.volumes
         self._changed_blocks = context.changed_blocks
         self._reconnects = Reconnects()
+        self._commands = context.commands
         self.batch = context.batch
         if options.volume:
             self._volumes = OwnVolumes(
@@ -119,8 +120,14 @@ class _Server:
             opened=lambda: self._handshakes.end(client.channel),
             changed_blocks=self._changed_blocks,
             reconnects=self._reconnects,
+            resize=self._resize,
         )
         return connection
+
+    async def _resize(self, name: str, size_bytes: int) -> None:
+        from sheepdog.client.management import Management  # few nodes ever need it
+
+        await Management(self._commands).resize_volume(name, size_bytes)
 
     def _start_tls(self, client: _Client, plain: Connection) -> None:
         zeroes = plain.negotiation.zeroes

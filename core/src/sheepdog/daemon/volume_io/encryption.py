@@ -29,7 +29,7 @@ from sheepdog.daemon.volume_io.tree_map import load_map
 from sheepdog.encryption.luks import HEAD_BYTES, Header
 from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.encryption.sectors import BLOCK_BYTES, SectorCipher
-from sheepdog.errors import InvalidParameters, SheepdogError, StoreError
+from sheepdog.errors import InvalidParameters, SheepdogError, StoreError, VdiLocked
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import (
     ENCRYPTED,
@@ -99,7 +99,13 @@ class DecryptedVolumes:
         self._seen = seen
 
         def info(vdi: ListedVdi) -> VolumeInfo:
-            return self._info(info_of(vdi.header, vdi.own), seen.get((vdi.vid, vdi.header.create_time)))
+            found = self._info(info_of(vdi.header, vdi.own), seen.get((vdi.vid, vdi.header.create_time)))
+            try:
+                if not found.snapshot:
+                    self._refuse(vdi.header.name)
+            except VdiLocked:
+                return replace(found, incomplete=True)
+            return found
 
         return await self._volumes.describe(vdis, info)
 
