@@ -23,6 +23,7 @@ ALLOWED = {
     "integrations/proxmox/src/sheepdog_proxmox/storage.py": (1, "a stream, which is read until it gives nothing"),
     "plugins/cluster_corosync/src/sheepdog_cluster_corosync/ring.py": (1, "a pipe"),
     "plugins/cluster_local/src/sheepdog_cluster_local/liveness.py": (1, "a file of /proc"),
+    "plugins/store_packs/src/sheepdog_store_packs/kept_writes.py": (1, "a mapping of shared memory"),
 }
 """How many such calls each file may have, and why they are safe."""
 

@@ -6,7 +6,7 @@ process, costs no system call, and never waits for a disk. The next start in the
 The file has a ring of entries, and positions count all its laps. It extends the log of one disk, so it must never
 repeat a write whose record is there: a later change of the same blocks may be in that record too. Before each append,
 the header therefore gets the number of the record and the position up to which that record has the entries. Each field
-changes by one aligned store, in an order that is right wherever the process dies.
+changes by one aligned store, in a sequence that is right wherever the process dies.
 """
 
 from __future__ import annotations
