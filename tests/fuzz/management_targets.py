@@ -72,6 +72,7 @@ _OF_OPERATORS = {
     "move": {"name": b"a", "class": "ssd"},
     "classes": {"epoch": 1},
     "maintenance": {"host": "10.0.0.1", "seconds": 5},
+    "plan-maintenance": {"host": "10.0.0.1"},
     "drain": {"host": "10.0.0.1", "disk": "/disk", "cancel": False},
     "host-secrets": {"host": HOST, "secrets": "DHHC-1:00:AAAA:"},
     "find-attributes": {"numbers": [1], "after": 0},

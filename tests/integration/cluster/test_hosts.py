@@ -64,3 +64,19 @@ def test_capacity(cluster: SheepCluster) -> None:
     assert found["usable_bytes"] == pytest.approx(found["raw_bytes"] / 3, rel=0.05)
     assert "Provisioned   1.0 GB\n" in text and "volumes need 3 zones, and 2 would be left" in text
     assert b"other weights would not lower it" in cluster.dog("cluster", "balance").stdout
+
+
+def test_kill_makes_the_check_of_maintenance(start_cluster) -> None:
+    """In a thin cluster, the second of three nodes is stopped only with ``--force``."""
+    cluster = start_cluster(3, setup="init", thin=True, driver="raft")
+    cluster.format()
+    cluster.dog("node", "kill", "-l", node=2)
+    assert cluster.sheep[2].process.wait(30) == 0
+    cluster.wait_members()
+
+    refused = cluster.dog("node", "kill", "-l", node=1, check=False)
+
+    assert refused.returncode == 1 and b"cannot do without" in refused.stderr
+    assert not any(node["maintenance_s"] for node in json.loads(cluster.dog("node", "states", "--json").stdout))
+    cluster.dog("node", "kill", "-l", "--force", node=1)
+    assert cluster.sheep[1].process.wait(30) == 0

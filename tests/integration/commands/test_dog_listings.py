@@ -459,10 +459,11 @@ def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None
         assert bad.returncode == 64 and bad.stderr and not bad.stdout
     assert len(out(cluster, "node", "list", "-r").splitlines()) == 3
     victim = cluster.sheep[order[2]]
-    assert out(cluster, "node", "kill", "2", node=order[0]) == ""
+    force = ("--force",) * cluster.thin  # each node has the only replica of some objects
+    assert out(cluster, "node", "kill", *force, "2", node=order[0]) == ""
     assert victim.process is not None and victim.process.wait(30) == 0
     cluster.wait_members()
-    assert out(cluster, "node", "kill", "-l", node=order[1]) == ""
+    assert out(cluster, "node", "kill", *force, "-l", node=order[1]) == ""
     second = cluster.sheep[order[1]]
     assert second.process is not None and second.process.wait(30) == 0
     cluster.wait_members()

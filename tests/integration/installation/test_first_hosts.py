@@ -127,7 +127,7 @@ def test_three_hosts_and_one_more(hosts: Hosts, boot_image: Path, tmp_path: Path
     hosts.done(1, "qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", str(boot_image), disk)
     hosts.wait_healthy(0)
 
-    drive = f"file={disk},file.reconnect-delay=30,format=raw"
+    drive = f"file={disk},file.reconnect-delay=7200,format=raw"
     with VirtualMachine(drive, tmp_path, prefix=hosts.wires.command(1)) as guest:
         guest.wait_line(lambda line: line.startswith("vm booted"), BOOT_S)
         _lose_and_replace_the_first(hosts)

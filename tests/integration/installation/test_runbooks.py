@@ -1,6 +1,7 @@
 """The commands of the tutorial and of the runbooks, read from their pages and run on the hosts of ``guide_hosts``.
 
-The tests do what a page tells the operator to do by hand, such as swapping a disk.
+The tests do what a page tells the operator to do by hand, such as swapping a disk. A guest that writes meanwhile
+must see no error.
 """
 
 import shutil
@@ -8,8 +9,9 @@ import signal
 from dataclasses import replace
 
 import pytest
-from guide_hosts import IMAGE, WAIT_S, bare_hosts
+from guide_hosts import HEALTHY, IMAGE, WAIT_S, bare_hosts
 from tests.guides import blocks
+from writing_guest import guest
 
 from sheepdog.testing.processes.cluster import wait_until
 
@@ -59,21 +61,22 @@ def test_tutorial_and_repairs(hosts):
     hosts.stop(1, 2, 3, by=0)
     hosts.follow(start)
 
-    replace_directories(hosts, 2)
-    replace_base_disk(hosts, 3)
+    with guest(hosts, 1):
+        replace_directories(hosts, 2)
+        replace_base_disk(hosts, 3)
 
-    working, lost = blocks("runbooks.md", "## Replace a host")
-    hosts.follow(working)
-    assert not hosts.path(3, "/etc/sheepdog/sheep.toml").exists()
-    hosts.stop(2)
-    hosts.wait_health("is down")
-    hosts.follow(lost)
-    assert hosts.has_image(5)
+        working, lost = blocks("runbooks.md", "## Replace a host")
+        hosts.follow(working)
+        assert not hosts.path(3, "/etc/sheepdog/sheep.toml").exists()
+        hosts.stop(2)
+        hosts.wait_health("is down")
+        hosts.follow(lost)
+        assert hosts.has_image(5)
 
-    (restore,) = blocks("runbooks.md", "## Recover from a lost quorum")
-    hosts.stop(4, 5)
-    hosts.wait_health("broken")
-    hosts.follow(restore)
+        (restore,) = blocks("runbooks.md", "## Recover from a lost quorum")
+        hosts.stop(4, 5)
+        hosts.wait_health("broken")
+        hosts.follow(restore)
     hosts.run(1, "dog vdi import debian.qcow2 new")
     assert hosts.has_image(1) and hosts.has_image(1, "new")
 
@@ -82,24 +85,68 @@ FIRST, VOTER, NO_VOTE = 1, 2, 4
 
 
 def test_base_disk_and_address_of_the_first_host(hosts):
-    """The host of ``sheep init`` gets a new base disk and a new address. Then all hosts lose their addresses."""
+    """The host of ``sheep init`` gets a new base disk and a new address. Then all hosts lose their addresses.
+
+    Its guest's volume is attached to it throughout.
+    """
     start_four(hosts)
-    replace_base_disk(hosts, FIRST)
     one, everyone = blocks("runbooks.md", "## Change addresses")
     zones = {node["zone"] for node in hosts.json(VOTER, "dog node list")}
+    with guest(hosts, FIRST) as works:
+        hosts.run(FIRST, "dog vdi attach guest 10.0.0.1")
+        replace_base_disk(hosts, FIRST)
+        works()
 
-    hosts.renumber(FIRST, "10.0.0.23")
-    hosts.follow(one)
-    assert hosts.is_whole(FIRST) and "10.0.0.23:7100" in hosts.json(VOTER, "dog cluster driver")["status"]["voters"]
+        hosts.run(FIRST, "ip address add 10.0.0.23/15 dev wire")
+        hosts.stop(3, by=signal.SIGTERM)
+        hosts.wait_health("is down")
+        for line in ("sheep readdress 10.0.0.23", "dog node kill -l"):
+            assert "cannot do without" in hosts.type(FIRST, line, expected=1)
+        hosts.run(3, f"systemctl start sheepdog; {HEALTHY}")
 
-    for host in hosts.running:
-        hosts.renumber(host, f"10.1.0.{host}")
-    hosts.cast = {1: 23}
-    hosts.follow(replace(everyone, text=everyone.text.replace("10.1.0.3", "10.1.0.3 10.0.0.4=10.1.0.4")))
-    assert hosts.is_whole(VOTER) and zones == {node["zone"] for node in hosts.json(VOTER, "dog node list")}
-    hosts.stop(3)
+        hosts.cast = {3: FIRST}
+        hosts.follow(one)
+        assert hosts.is_whole(FIRST) and "10.0.0.23:7100" in hosts.json(VOTER, "dog cluster driver")["status"]["voters"]
+        works()
+
+        for host in hosts.running:
+            hosts.renumber(host, f"10.1.0.{host}")
+        hosts.cast = {1: 23}
+        hosts.follow(replace(everyone, text=everyone.text.replace("10.1.0.3", "10.1.0.3 10.0.0.4=10.1.0.4")))
+        assert hosts.is_whole(VOTER) and zones == {node["zone"] for node in hosts.json(VOTER, "dog node list")}
+        assert [one["hosts"] for one in hosts.json(VOTER, "dog vdi attachments")] == [["10.1.0.1"]]
+        hosts.stop(3)
     hosts.run(FIRST, "dog vdi import debian.qcow2 new")
     assert hosts.has_image(NO_VOTE, "new")
+
+
+def test_commands_beside_a_host_that_is_down(hosts):
+    """Each command of the runbooks either refuses, or costs a guest nothing."""
+    start_four(hosts)
+    refused = [
+        (2, "dog node maintenance 10.0.0.2 on"), (2, "sheep leave --yes"), (1, "dog node drain 10.0.0.2"),
+        (1, "dog node remove 10.0.0.2"), (1, "dog node remove --lost --force 10.0.0.2"), (1, "dog cluster balance"),
+    ]  # fmt: skip
+    harmless = [
+        "dog cluster restore-quorum", "dog cluster df", "dog vdi trash purge --all", "dog vdi delete -s monday web01",
+        "dog backup run /mnt/backups guest --snapshots", "dog cluster settings save /mnt/settings.json",
+        "dog cluster settings restore /mnt/settings.json", "mkdir /disk3 && dog node md plug /disk3",
+    ]  # fmt: skip
+    with guest(hosts, 1) as works:
+        hosts.stop(3)
+        hosts.wait_health("is down")
+        for host, line in refused:
+            assert hosts.run(host, line, check=False).returncode, line
+            works()
+        for line in harmless:
+            hosts.type(1, line)
+            works()
+        hosts.follow(*blocks("runbooks.md", "## Replace a disk"))
+        works()
+        hosts.cast = {2: 3}
+        hosts.follow(blocks("runbooks.md", "## Replace a host")[1])
+
+    assert hosts.is_whole(1)
 
 
 def test_disks_and_address_of_each_host(hosts):
@@ -159,6 +206,19 @@ def test_some_hosts_lose_their_addresses(hosts):
 
     assert b"10.0.0.22" in said[0].partition(b"too:")[0] and b"The cluster runs" in said[-1]
     assert hosts.is_whole(4)
+
+
+def test_a_drained_host_stays_drained_at_its_new_address(hosts):
+    """So does the operator's choice that it is never put aside."""
+    start_four(hosts)
+    hosts.type(1, "dog node drain 10.0.0.4")
+    hosts.run(1, "dog cluster sick-hosts --serve 10.0.0.4")
+    hosts.run(4, "ip address add 10.0.0.24/15 dev wire")
+
+    hosts.type(4, "sheep readdress 10.0.0.24")
+
+    assert hosts.json(1, "dog node states 10.0.0.24")[0]["draining"]
+    assert b"10.0.0.24" in hosts.run(1, "dog cluster sick-hosts --json").stdout
 
 
 def test_full_cluster(hosts):

@@ -286,6 +286,7 @@ class Client:
     end_maintenance = _blocking(Management.end_maintenance)
     drain_host = _blocking(Management.drain_host)
     drain_disk = _blocking(Management.drain_disk)
+    plan_maintenance = _blocking(Management.plan_maintenance)
     plan_drain = _blocking(Management.plan_drain)
     cancel_drain = _blocking(Management.cancel_drain)
     remove_host = _blocking(Management.remove_host)

@@ -15,6 +15,7 @@ from sheepdog.daemon.admin.health import Health, Source
 from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.classes import DiskClasses
+from sheepdog.daemon.admin.hosts.former_addresses import FormerAddresses
 from sheepdog.daemon.admin.hosts.quorum import Quorum
 from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.hosts.removed import RemovedHosts
@@ -144,6 +145,7 @@ class ControlOptions:
     modules: Hooks = field(default_factory=dict)
     run_dog: RunDog | None = None
     grace_s: float = 0.0
+    base: str = ""
 
 
 class Control:
@@ -256,6 +258,7 @@ class Control:
         self._rows = HostRows(
             state, self.membership, self.settings, self._options.hostname, self._services.random, spawn
         )
+        FormerAddresses(self.vdis, self._options.base, backend.executor, spawn)
         self._removed = RemovedHosts(state, self.membership, self.settings, self._lifecycle, spawn)
         capacity = ClusterCapacity(
             state, self.membership, self._surveyor, self.volumes.list_vdis, backend.executor, spawn

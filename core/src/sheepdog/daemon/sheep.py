@@ -267,7 +267,7 @@ class Sheep:
         )  # fmt: skip
         options = ControlOptions(
             auto_vnodes=config.vnodes is None, version=config.version, hostname=config.hostname, witness=config.witness,
-            modules=parts.modules, run_dog=parts.run_dog, grace_s=config.recovery_delay_s,
+            modules=parts.modules, run_dog=parts.run_dog, grace_s=config.recovery_delay_s, base=config.base,
         )  # fmt: skip
         self.control: Control = Control(
             self.state, parts.driver, self.dispatcher, self, services, self.spawn, data, options

@@ -49,6 +49,8 @@ class SheepState:
         self._batcher = batcher or nullcontext()
         self.me = me
         self._host = me.id.host
+        self.former_hosts: frozenset[str] = frozenset()
+        """Earlier addresses of this host, until their attachments have moved (``admin.hosts.former_addresses``)."""
         self.mode = mode
         self.status = ClusterStatus.WAIT
         self.epoch = 0
@@ -136,7 +138,9 @@ class SheepState:
         hosts = writers.get(known.name)
         if hosts is None:
             hosts = writers.get(self.settings.other_name(known.name))
-        return hosts is None or (host or self._host) in hosts or not (self.settings_complete and self.serving)
+        if hosts is None or (host or self._host) in hosts or not (self.settings_complete and self.serving):
+            return True
+        return not host and not self.former_hosts.isdisjoint(hosts)
 
     def sparse(self, oid: int, *, reserve: bool = False) -> bool:
         """Whether a new shard of the object does without space for its zeros.

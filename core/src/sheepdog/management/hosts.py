@@ -45,6 +45,10 @@ class HostOperations(Operations):
             )
         return await self._about(commands.Maintenance(host=host, seconds=ceil(duration_s)))
 
+    async def plan_maintenance(self, host: str) -> list[NodeState]:
+        """Makes the checks of ``start_maintenance``, with the same errors, and changes nothing (since API 1.5)."""
+        return await self._about(commands.PlanMaintenance(host=host))
+
     async def end_maintenance(self, host: str) -> list[NodeState]:
         """Ends the maintenance of a host. If it is down, this also ends its grace period, and the rebuild starts."""
         return await self._about(commands.Maintenance(host=host, seconds=0))

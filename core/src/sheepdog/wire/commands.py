@@ -451,6 +451,10 @@ class Maintenance(OfHost):
     seconds: int = 0
 
 
+class PlanMaintenance(OfHost):
+    do, query = "plan-maintenance", True
+
+
 class Drain(OfHost):
     do = "drain"
     disk: str = ""

@@ -35,6 +35,7 @@ class HostCommands:
         context.add_facts(self.facts)
         context.add_command(commands.NodeStates, self._list)
         context.add_command(commands.Maintenance, self._set_maintenance)
+        context.add_command(commands.PlanMaintenance, self._plan_maintenance)
         context.add_command(commands.Drain, self._drain)
         context.add_command(commands.PlanDrain, self._plan_drain)
         context.add_command(commands.Remove, self._remove)
@@ -75,6 +76,11 @@ class HostCommands:
             nodes = await self._named(command.host)
             await (self._maintenance.begin(nodes, duration_s) if duration_s else self._maintenance.end(nodes))
         await self._context.barrier()
+        return await self._answer(nodes)
+
+    async def _plan_maintenance(self, command: commands.PlanMaintenance) -> Answer:
+        await self._prepare(counts=True)
+        await self._maintenance.check(nodes := await self._named(command.host))
         return await self._answer(nodes)
 
     async def _drain(self, command: commands.Drain) -> Answer:

@@ -76,7 +76,7 @@ class HostMaintenance:
                 f"maintenance lasts at most {host_rules.MAINTENANCE_MAX_S // 3600} h; "
                 "repeat the command in time to extend it"
             )
-        await self._check(nodes)
+        await self.check(nodes)
         began = int(self._clock.time())
         await self._settings.change(
             [self._table.change(node.id.text.encode(), Maintenance(node, began, duration_s)) for node in nodes]
@@ -87,7 +87,8 @@ class HostMaintenance:
         """Ends the maintenance of the nodes. Recovery no longer waits for those that are absent."""
         await self._settings.change([self._table.change(node.id.text.encode(), None) for node in nodes])
 
-    async def _check(self, nodes: Collection[Node]) -> None:
+    async def check(self, nodes: Collection[Node]) -> None:
+        """:raises RequestError: as ``begin``."""
         planned = self.nodes()
         present = {node.id for node in self._state.ring.nodes}
         if all(node.id not in present for node in nodes):

@@ -50,7 +50,7 @@ _LEAVE = (
 OPTIONS = {
     "init": (*_HOST, *_CLUSTER, _HELP),
     "join": (*_HOST, _GATEWAY, _WITNESS, _NEW_KEYS, _HELP),
-    "readdress": (_LEAVE[0], _HELP),
+    "readdress": (_LEAVE[0], Option("", "force", "", "even if the cluster cannot do without this host"), _HELP),
     "update-service": (_LEAVE[0], _HELP),
     "leave": (*_LEAVE, _HELP),
 }
@@ -68,7 +68,8 @@ which keeps it out of the process list.
 """,
     "readdress": """\
 Usage: sheep readdress [OPTION]... NEW | OLD=NEW...
-Moves this host to its new IP address: its configuration, its certificate and its Raft vote. It restarts the sheep, and
+Moves this host to its new IP address: its configuration, certificate, Raft vote and attachments. It refuses if the
+running cluster cannot do without the host. It restarts the sheep, and
 waits until the cluster has placed the data for the new address. If the old addresses do not work any more, run the
 command on every host, with the same OLD=NEW for all hosts that have moved. The cluster starts when the last one has.
 """,

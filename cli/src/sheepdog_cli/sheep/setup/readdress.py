@@ -4,6 +4,8 @@ The command changes this host's files and restarts its sheep. If the cluster run
 cluster waits until the command has run on all members of its last epoch, and the last run starts it. The cluster knows
 a node by its address, so that run then has the data placed again, and removes the old addresses.
 
+The node itself moves the attachments and the other settings of its former address (``admin.hosts.former_addresses``).
+
 Every step looks at the present state, so the same command continues after an interruption.
 """
 
@@ -19,8 +21,10 @@ from contextlib import closing
 from typing import Any
 
 from sheepdog.client.connection import format_address
-from sheepdog.errors import ConfigError
-from sheepdog.model.hosts import host_of
+from sheepdog.daemon.admin.hosts import former_addresses
+from sheepdog.daemon.admin.hosts.former_addresses import read_former_addresses
+from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.model.hosts import NodeState, host_of
 from sheepdog.model.node import default_zone, parse_address
 from sheepdog.plugins import make_cluster_driver
 from sheepdog.toolkit import textfiles
@@ -31,13 +35,14 @@ from sheepdog_cli.dog.cluster.quorum import ask_quorum
 from sheepdog_cli.dog.cluster.voters import change
 from sheepdog_cli.dog.management import cluster
 from sheepdog_cli.dog.node.hosts import Obstacles
+from sheepdog_cli.dog.node.stopping import check_stop, serving_node
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import Session
 from sheepdog_cli.reach import opener
 from sheepdog_cli.sheep import config_file
 from sheepdog_cli.sheep.arguments import Arguments, Refused
 from sheepdog_cli.sheep.setup import diagnosis, driver, files, moves, running, sheep
-from sheepdog_cli.sheep.setup.addresses import check_free, take_address
+from sheepdog_cli.sheep.setup.addresses import check_free, is_own, take_address
 from sheepdog_cli.sheep.setup.choices import Given
 from sheepdog_cli.sheep.setup.files import Settings
 from sheepdog_cli.sheep.setup.host import START_S, Host
@@ -46,6 +51,7 @@ from sheepdog_cli.sheep.setup.service import start_in_background
 VERB = "readdress"
 JOIN_S = 25.0  # two attempts of a sheep to join, after which one that has kept its address needs the command too
 POLL_S = 1.0
+MAINTENANCE_S = 600  # from the check until the old address is retired; it expires if the command is interrupted
 UNFINISHED = {"recovery", "missing", "absent", "census", "degraded", "unreadable", "unavailable", "replicas"}
 """The findings of health during which the old addresses may still matter."""
 
@@ -70,7 +76,7 @@ def readdress(given: Given, rest: Sequence[str]) -> None:
         return
     take_address(wanted.get(settings.address, settings.address))
     since = diagnosis.log_size(settings)
-    settings = _move_host(host, settings, wanted)
+    settings = _move_host(host, settings, wanted, force="force" in given.flags)
     with closing(Session(settings.address, settings.port, opener())) as session:
         if pending := _await_cluster(settings, session, wanted, since):
             sys.stdout.write(
@@ -99,7 +105,7 @@ def _edit(host: Host, wanted: Moves, values: Mapping[str, object], unfinished: s
 # ---- this host
 
 
-def _move_host(host: Host, settings: Settings, wanted: Moves) -> Settings:
+def _move_host(host: Host, settings: Settings, wanted: Moves, *, force: bool) -> Settings:
     """Changes the files, restarts the sheep if it needs that, and returns the new settings."""
     address, unfinished = wanted.get(settings.address, settings.address), f"{VERB} {moves.words_of(wanted)}"
     health = sheep.health(format_address(address, settings.port))
@@ -114,6 +120,8 @@ def _move_host(host: Host, settings: Settings, wanted: Moves) -> Settings:
     except Refused as error:
         raise ConfigError(str(error)) from None
     config = arguments.config()
+    if address != settings.address and not force:
+        _check_restart(settings)
     service = host.service if host.service is not None and host.service.runs(host.config) else None
     _edit(host, {}, {}, unfinished)
     sys.stdout.write(f"Restarting the sheep at {address}.\n")
@@ -126,6 +134,9 @@ def _move_host(host: Host, settings: Settings, wanted: Moves) -> Settings:
     values: dict[str, object] = {"cluster": _with_voters(config.cluster, voters, address, wanted)} if voters else {}
     if address != settings.address:
         _renew_certificate(config.transport, wanted)
+        for base in filter(os.path.isdir, settings.bases):
+            former = dict.fromkeys([*read_former_addresses(base), settings.address])
+            textfiles.write_text(os.path.join(base, former_addresses.FILE), "\n".join([*former, ""]), mode=0o644)
         # A default zone would change with the address, and could become that of another host.
         values["zone"] = default_zone(parse_address(settings.address)) if settings.zone is None else settings.zone
     _edit(host, wanted, values, unfinished)
@@ -134,6 +145,18 @@ def _move_host(host: Host, settings: Settings, wanted: Moves) -> Settings:
     else:
         start_in_background(host.config)
     return _read(host)[0]
+
+
+def _check_restart(settings: Settings) -> None:
+    """:raises ConfigError: the cluster runs with this host, and cannot do without it."""
+    if not is_own(settings.address):
+        return  # the other hosts have lost it already
+    with closing(Session(settings.address, settings.port, opener())) as session:
+        try:
+            if serving_node(session) is not None:
+                check_stop(session, settings.address, maintenance_s=MAINTENANCE_S)
+        except SheepdogError as error:
+            raise ConfigError(f"nothing was changed: {error}. With --force, guests wait during the move") from None
 
 
 def _has_quorum(health: Mapping[str, Any]) -> bool:  # Any: whatever a sheep tells
@@ -198,6 +221,8 @@ def _await_cluster(settings: Settings, session: Session, wanted: Moves, since: i
 def _retire_addresses(host: Host, settings: Settings, session: Session, wanted: Moves) -> None:
     """Moves the votes, waits for recovery, and then removes the old addresses of the nodes that have moved."""
     api = cluster(session)
+    if not sheep.wait_for(lambda: not any(map(read_former_addresses, settings.bases)) or None, START_S):
+        raise ConfigError("the attachments of the old address have not moved yet. Run the command again to resume")
     states = api.node_states()
     present = {node.name for node in states if node.present}
     old = [one.name for one in states if not (one.present or one.removed) and moves.moved(one.name, wanted) in present]
@@ -213,6 +238,20 @@ def _retire_addresses(host: Host, settings: Settings, session: Session, wanted: 
     for node in old:
         # The cluster does not know that the data of this node is at another address, but the census has counted it.
         api.remove_host(node, lost=True, force=True)
+    for state in states:
+        if state.name in old:
+            _continue_drain(session, state, moves.moved(state.name, wanted))
+
+
+def _continue_drain(session: Session, old: NodeState, new: str) -> None:
+    """The node drains at its new address what it was draining at the old one."""
+    try:
+        if old.draining:
+            cluster(session).drain_host(new)
+        if old.draining_disk:
+            cluster(session).drain_disk(new, old.draining_disk)
+    except SheepdogError as error:
+        sys.stderr.write(f"The drain of {old.name} does not continue at {new}: {error}\n")
 
 
 def _await_recovery(session: Session) -> None:

@@ -1,0 +1,40 @@
+"""Makes the check of ``dog node maintenance`` for the commands that stop a node."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from sheepdog.client.management import SheepTooOld
+from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire.extensions import HEALTH
+from sheepdog_cli.dog.management import cluster
+from sheepdog_cli.dog.session import Session, decode_map
+
+ANSWER_BYTES_MAX = 1 << 20
+
+
+def serving_node(session: Session) -> str | None:
+    """The ``address:port`` of the contacted node, if that serves guests now and is one of ours."""
+    with suppress(TransportError, ProtocolError):
+        if session.knows_extensions():
+            response = session.call(HEALTH, data_length=ANSWER_BYTES_MAX)
+            health = {} if response.result else decode_map(response.body) or {}
+            return health.get("node") if health.get("serving") else None
+    return None
+
+
+def check_stop(session: Session, host: str, *, maintenance_s: int = 0) -> None:
+    """Returns if the other nodes keep serving all volumes without this host or node, or if there are none.
+
+    :param maintenance_s: also begins a maintenance of at least that length, which the next check counts.
+    :raises SheepdogError: ``Unsafe`` if they do not, or another one if that is not known.
+    """
+    api = cluster(session)
+    with suppress(SheepTooOld):
+        own, nodes = api.node_states(host), api.node_states()
+        if all(node.removed or node.name in {one.name for one in own} for node in nodes):
+            return
+        if maintenance_s:
+            api.start_maintenance(host, max(maintenance_s, *(node.maintenance_s for node in own)))
+        else:
+            api.plan_maintenance(host)
