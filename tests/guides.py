@@ -15,7 +15,7 @@ NOT_RUN = {
         ("python3 -m venv", "/opt/sheepdog/bin/pip", "ln -s"), "needs PyPI; test_readme_installation.py installs so"
     ),
     "kubernetes.md": {"": "needs Kubernetes; the environment 'kubernetes' checks the chart with an API server"},
-    "libvirt.md": {"": "needs libvirtd; test_libvirt.py runs the wrapper, the resize and the migration of this page"},
+    "libvirt.md": {"": "needs libvirtd; test_libvirt.py attaches, grows and migrates disks as this page does"},
     "map.md": {"": "needs the kernel's nbd module; test_vm_map.py maps and mounts volumes in a virtual machine"},
     "modules.md": {"pip ": "needs PyPI; test_new_plugins.py installs and tests each generated project"},
     "monitoring.md": {"/opt/sheepdog/bin/pip": "needs PyPI; test_readme_installation.py installs this extra"},

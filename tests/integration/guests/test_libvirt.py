@@ -23,9 +23,9 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes]
 TEXT = (Path(__file__).parents[3] / "docs/libvirt.md").read_text()
 NOBODY = 65534
 MiB = 1 << 20
-DISK = "/machine/peripheral/virtio-disk0/virtio-backend"
+DISK = "/machine/peripheral/virtio-disk{}/virtio-backend"
 DOMAIN = """<domain type='qemu'><name>alice</name><uuid>{uuid}</uuid><memory unit='MiB'>64</memory>
-<os><type arch='x86_64' machine='pc'>hvm</type></os><on_poweroff>destroy</on_poweroff>
+<os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features><on_poweroff>destroy</on_poweroff>
 <devices><emulator>{emulator}</emulator>{disk}</devices></domain>"""
 
 
@@ -40,7 +40,7 @@ class Host:
         settings = directory / "libvirtd.conf"
         settings.write_text(f'host_uuid = "{uuid.uuid4()}"\n')  # both daemons are on one machine, as it happens
         self.emulator = directory / "qemu-reconnect"
-        self.emulator.write_text(TEXT.split("```bash\n")[1].split("```")[0])
+        self.emulator.write_text(re.findall(r"```bash\n(#!.*?)```", TEXT, re.DOTALL)[0])
         self.emulator.chmod(0o755)
         self._as: tuple[str, ...] = ()
         if os.getuid() == 0:  # as root it would be the daemon of the machine
@@ -48,14 +48,17 @@ class Host:
             for path in (directory, *directory.rglob("*")):
                 os.chown(path, NOBODY, NOBODY)
         self.log = (directory / "libvirtd.log").open("wb")
+        self.uri = f"qemu+unix:///session?socket={directory}/libvirt/libvirt-sock"
+        self.start()
+
+    def start(self) -> None:
         self.process = subprocess.Popen(
-            [*self._as, "libvirtd", "--config", settings],
-            cwd=directory,
+            [*self._as, "libvirtd", "--config", self.directory / "libvirtd.conf"],
+            cwd=self.directory,
             env=self.environment,
             stdout=self.log,
             stderr=self.log,
         )
-        self.uri = f"qemu+unix:///session?socket={directory}/libvirt/libvirt-sock"
         try:
             wait_until(lambda: self.run("virsh", "uri", check=False).returncode == 0, "libvirtd")
         except ClusterFailure as error:
@@ -75,14 +78,16 @@ class Host:
         assert done.returncode == 0 or not check, f"{words}: {done.stderr}\n{self.tell()}"
         return done
 
-    def io(self, words: str) -> None:
+    def io(self, words: str, disk: int = 0) -> None:
         """Reads or writes as the device of the guest does."""
-        said = self.run("virsh", "qemu-monitor-command", "alice", "--hmp", f'qemu-io -d {DISK} "{words}"')
+        command = f'qemu-io -d {DISK.format(disk)} "{words}"'
+        said = self.run("virsh", "qemu-monitor-command", "alice", "--hmp", command)
         assert "rror" not in said.stdout and "failed" not in said.stdout, said.stdout
 
     def disk(self) -> str:
-        """The disk of the page, at this host's sheep."""
-        return TEXT.split("```xml\n")[1].split("```")[0].replace("10809", str(self.sheep.nbd_port))
+        """The disk of the page, at this host's sheep, as it was before libvirt had ``<reconnect>``."""
+        disk = TEXT.split("```xml\n")[1].split("```")[0].replace("10809", str(self.sheep.nbd_port))
+        return re.sub("<reconnect .*", "", disk)
 
     def close(self) -> None:
         self.run("virsh", "destroy", "alice", check=False)
@@ -119,7 +124,7 @@ def hosts(cluster: SheepCluster) -> Iterator[list[Host]]:
 
 
 def test_a_guest_lives_as_documented(cluster: SheepCluster, hosts: list[Host]) -> None:
-    """A restart of its sheep costs it nothing, its disk grows while it runs, and it moves to the other host."""
+    """With the shell wrapper, a restart of its sheep costs it nothing, its disk grows, and it moves to another host."""
     here, there = hosts
     cluster.dog("vdi", "create", "alice", "16M")
     identity = uuid.uuid4()
@@ -158,3 +163,42 @@ def test_a_guest_lives_as_documented(cluster: SheepCluster, hosts: list[Host]) -
     with NbdClient.connect(f"127.0.0.1:{here.sheep.nbd_port}") as client:
         client.go("alice")
         assert client.read(38 * MiB, 64 * 1024) == b"\3" * 64 * 1024
+
+
+@pytest.mark.parametrize("way", ["element", "wrapper"])
+def test_hot_plugged_disk_waits(cluster: SheepCluster, hosts: list[Host], way: str) -> None:
+    """The disks that ``dog`` describes lose no write to a resize or a restart, whenever they were attached.
+
+    A libvirt before 9.2 can use only the wrapper.
+    """
+    host, names = hosts[0], [f"{way}-boot", f"{way} & 'plugged'"]
+    disks = []
+    for name, target in zip(names, ("vda", "vdb"), strict=True):
+        cluster.dog("vdi", "create", name, "16M")
+        said = cluster.dog("vdi", "drive", name, "--libvirt", target, "--nbd", f"127.0.0.1:{host.sheep.nbd_port}")
+        disks.append(said.stdout.decode())
+    assert ("<reconnect" in disks[0]) != (b"dog vm wrapper" in said.stderr)
+    if way == "element" and "<reconnect" not in disks[0]:
+        pytest.skip("this libvirt is older than 9.2")
+    host.emulator.write_bytes(cluster.dog("vm", "wrapper").stdout)
+    emulator = host.emulator if way == "wrapper" else shutil.which("qemu-system-x86_64")
+    (host.directory / "alice.xml").write_text(DOMAIN.format(uuid=uuid.uuid4(), emulator=emulator, disk=disks[0]))
+    (host.directory / "disk.xml").write_text(disks[1])
+    host.run("virsh", "create", "--validate", "alice.xml")
+    host.process.terminate()  # the monitor must take a second connection
+    host.process.wait(30)
+    host.start()
+    host.run("virsh", "attach-device", "alice", "disk.xml", "--live")
+
+    for name in names:
+        cluster.dog("vdi", "resize", name, "32M")
+    for disk in (0, 1):
+        host.io("write -P 1 0 4k", disk)
+    cluster.stop(0)
+    cluster.restart(0)
+    for disk in (0, 1):
+        host.io("write -P 2 4k 4k", disk)
+    host.run("virsh", "save", "alice", "saved")  # sends a file descriptor through the monitor
+
+    for name in names:
+        assert cluster.dog("vdi", "read", name, "0", "8192").stdout == b"\1" * 4096 + b"\2" * 4096

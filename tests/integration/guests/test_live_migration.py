@@ -66,7 +66,7 @@ def test_guest_moves_back_and_forth(booted, fresh_cluster, tmp_path, redundancy,
     cluster.format("-z", "20", *options)
     image, state = booted
     make_disk(cluster, image)
-    drives = [f"file={sheep.nbd_uri('vm')},file.reconnect-delay=30,format=raw" for sheep in cluster.sheep]
+    drives = [f"file={sheep.nbd_uri('vm')},file.reconnect-delay=7200,format=raw" for sheep in cluster.sheep]
 
     machine = VirtualMachine(drives[0], tmp_path, name="vm0", incoming=f"exec:cat {state}")
     try:

@@ -202,3 +202,24 @@ def test_restarts_in_the_middle_of_writes(cluster, tmp_path):
 
     text = heard.read_text()
     assert (text.count("wrote "), text.count("failed")) == (sent, 0)
+
+
+def test_printed_drive_and_the_last_sector(cluster, tmp_path):
+    """QEMU takes what ``dog vdi drive`` prints, whatever the name, and can write all that it shows of an odd size."""
+    name, size, nbd = "odd, 100%?", 100_000_000, f"127.0.0.1:{cluster.sheep[0].nbd_port}"
+    last = size - size % 512
+    cluster.dog("vdi", "create", name, str(size))
+    drive = cluster.dog("vdi", "drive", name, "--nbd", nbd).stdout.decode()
+    assert set(re.findall(r"reconnect-delay=(\d+)", drive + TEXT)) == {"7200"}
+
+    with VirtualMachine(drive.partition(",if=")[0], tmp_path) as machine:
+        for words in ("read -P 0", "write -P 0", "write -z", "discard"):
+            io(machine, f"{words} {last} 512")
+        assert len(cluster.dog("vdi", "read", name, str(last)).stdout) == size % 512
+        io(machine, f"write -P 7 {last} 512")
+        io(machine, f"read -P 7 {last} 512")
+    assert cluster.dog("vdi", "read", name, str(last)).stdout == b"\7" * 512
+
+    cluster.dog("vdi", "snapshot", "-s", "a@b", name)
+    drive = cluster.dog("vdi", "drive", "-s", "1", name, "--nbd", nbd).stdout.decode()
+    assert drive.endswith("readonly=on\n") and "@1," in drive

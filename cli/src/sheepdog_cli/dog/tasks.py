@@ -36,6 +36,8 @@ TASKS: dict[str, dict[str, tuple[str, ...]]] = {
         "vdi write": ("web01 < disk.raw",),
     },
     "Connect clients": {
+        "vdi drive": ("web01", "web01 --libvirt vda"),
+        "vm wrapper": ("> /usr/local/bin/qemu-reconnect",),
         "vdi attach": ("web01 10.0.0.1",),
         "vdi detach": ("web01 10.0.0.1",),
         "vdi unrestrict": ("web01",),

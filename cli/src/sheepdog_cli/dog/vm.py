@@ -1,8 +1,10 @@
-"""``dog vm list``: the working volumes, with their space and the hosts on which they are in use."""
+"""``dog vm``: lists the volumes with the hosts on which they are in use, and prints the wrapper for libvirt."""
 
 from __future__ import annotations
 
 import os
+import sys
+from importlib.resources import files
 
 from typer import Typer
 
@@ -41,6 +43,12 @@ def list_volumes(session: Session, raw: Raw = False, as_json: Json = False) -> N
             f"The clients of {', '.join(usage.silent)} are not listed: the node is down or runs an older release; "
             "see 'dog cluster health'"
         )
+
+
+@app.command("wrapper", context_settings=classic("hT"))
+def wrapper() -> None:
+    """Print an emulator with which the guests of libvirt before 9.2 wait for their node."""
+    sys.stdout.write("#!/usr/bin/python3 -I\n" + files("sheepdog_cli").joinpath("qemu_wrapper.py").read_text("utf-8"))
 
 
 def _sizes(volume: Volume) -> dict[str, int]:

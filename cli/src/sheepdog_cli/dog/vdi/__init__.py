@@ -19,6 +19,7 @@ MODULES = {
     "limit": "limit",
     "cache": "cache",
     "label": "label",
+    "drive": "drive",
     "attach": "attach",
     "detach": "attach",
     "unrestrict": "attach",

@@ -26,7 +26,7 @@ our $MONITORS = '/run/qemu-server';
 my $API_TESTED = 15;
 my $GREETING_S = 2;
 my $SOCKET = '/run/sheepdog/nbd.sock';
-my $RECONNECT_DELAY_S = 3600;
+my $RECONNECT_DELAY_S = 7200;
 my $STREAM_FORMAT = 'raw+size';
 my $NAME = qr/(vm|base)-([1-9][0-9]*)-([A-Za-z0-9_-]+)/;
 
