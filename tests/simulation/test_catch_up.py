@@ -3,13 +3,19 @@
 import pytest
 import trio
 
+from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
+from sheepdog.daemon.recovery.block_copier import BlockCopier
 from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.model.ids import data_oid
+from sheepdog.daemon.recovery.patch import Patch
+from sheepdog.errors import StoreFull
+from sheepdog.model.ids import data_oid, is_data
 from sheepdog.model.settings import ASIDE, SICK_HOSTS
+from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_store_packs import commits
 
 from .guests import BLOCK
+from .managing import api
 from .test_local_store import machines  # noqa: F401  a fixture
 from .test_vacancies import BLOCKS, OBJECTS, held, moved, on_disk  # noqa: F401  fixtures
 
@@ -110,3 +116,86 @@ def test_shards_that_were_written_before_a_crash_are_patched(on_disk, moved, hel
         await disk.check()
 
     on_disk(scenario, copies="2:2")
+
+
+@pytest.mark.parametrize("copied", ["blocks", "objects"])
+def test_a_host_without_room_does_not_serve(on_disk, monkeypatch, copied):
+    """It stays on standby while it cannot store what it has missed, and serves when it has found the space."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
+    apply, is_full = Patch.apply, [True]
+
+    def apply_if_room(patch, store, key, **options):
+        if is_full and is_data(key.oid):
+            raise StoreFull("the disk is full")
+        apply(patch, store, key, **options)
+
+    async def no_blocks(*_, **__):
+        return set()
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await simulation.until(lambda: len(disk.state.members) < 3, "the next epoch")
+        await trio.sleep(1)
+        await disk.write_all()
+        monkeypatch.setattr(Patch, "apply", apply_if_room)
+        if copied == "objects":
+            monkeypatch.setattr(BlockCopier, "copy", no_blocks)
+
+        await simulation.restart(2)
+        await trio.sleep(30)
+        await disk.write_all()
+
+        assert simulation.nodes[2].sheep.recovery.facts() == {"replicas": "standby", "no_room": True}
+        is_full.clear()
+        await disk.check()
+
+    on_disk(scenario, 3)
+
+
+def test_a_host_returns_while_another_is_awaited(on_disk):
+    """It serves without waiting for that one, and its shards count when a further host fails."""
+
+    async def scenario(simulation, disk):
+        for number in (2, 4):
+            await api(simulation, 0).start_maintenance(simulation.nodes[number].node.id.text)
+            await simulation.kill(number)
+            await trio.sleep(10)
+        await simulation.restart(2)
+        await trio.sleep(15)
+        assert not disk.state.ring.vacancies.layout
+
+        await simulation.kill(3)
+        await trio.sleep(10)
+
+        await disk.read(simulation.nodes[0])
+
+    on_disk(scenario, 5, "2:2")
+
+
+@pytest.mark.parametrize(("hosts", "copies"), [(5, 3), (6, "2:2")])
+def test_a_reboot_with_disk_classes(on_disk, moved, hosts, copies, monkeypatch):
+    """The objects stay on the hosts of their class, and only the written blocks move."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
+    monkeypatch.setattr(
+        SimulatedSheep,
+        "disk_class",
+        property(lambda node: "ssd" if node.number else "hdd", lambda *_: None),
+        raising=False,
+    )
+
+    async def scenario(simulation, disk):
+        await api(simulation, 0).move_volume("disk", disk_class="ssd")
+        await disk.check()
+        await trio.sleep(3 * PERIOD_S)
+        await simulation.kill(2)
+        await disk.has_layout()
+        moved.clear()
+        await disk.write_all()
+        assert not any(is_data(key.oid) for key in list(disk.stores[0].keys()))
+
+        await simulation.restart(2)
+        await disk.check()
+
+        assert moved["blocks"] and not moved["fetched"]
+
+    on_disk(scenario, hosts, copies)

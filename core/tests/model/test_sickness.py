@@ -17,6 +17,11 @@ STARVED = Timings([1.0] * 8, [1.1] * 8)
         pytest.param([FLASH, LOSSY, FLASH], {1: ANSWERS}, id="a lossy link"),
         pytest.param([FLASH, FLASH, STARVED], {2: ANSWERS}, id="no CPU time"),
         pytest.param([FLASH, FLASH, STARVED._replace(requests_per_s=BUSY_PER_S)], {}, id="a busy node"),
+        pytest.param([FLASH, FLASH, STARVED._replace(guest_bytes_per_s=8 << 20)], {}, id="a guest with large requests"),
+        pytest.param([FLASH, FLASH, Timings([], [1.1] * 8, "", 30, 8 << 20)], {}, id="that guest's node probes itself"),
+        pytest.param(
+            [FLASH, FLASH, SLOW_DISK._replace(guest_bytes_per_s=4 << 20)], {2: FLUSHES}, id="slow for its work"
+        ),
         pytest.param([FLASH, FLASH, FLASH._replace(flushes_s=[0.2] * 8)], {}, id="a spinning disk beside flash"),
         pytest.param([FLASH, SLOW_DISK, SLOW_DISK], {}, id="most are slow"),
         pytest.param([FLASH._replace(answers_s=[]), LOSSY, LOSSY], {}, id="the prober's own link"),

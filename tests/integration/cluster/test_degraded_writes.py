@@ -42,6 +42,20 @@ def test_refusals(cluster, words, code, message):
     assert done.returncode == code and message in done.stderr.decode()
 
 
+def test_volumes_without_effect(cluster):
+    """The command names them, with the reason."""
+    for name, redundancy in (("coded", "2:1"), ("single", "1")):
+        cluster.dog("vdi", "create", "-c", redundancy, name, "4M")
+
+    lines = say(cluster, "degraded-writes", "on").splitlines()
+    found = json.loads(say(cluster, "degraded-writes", "--json"))["without_effect"]
+    for name in found:
+        cluster.dog("vdi", "delete", name)
+
+    assert lines[1] == "They have no effect at present on coded: a code with one parity shard can spare none."
+    assert list(found) == ["coded", "single"]
+
+
 def test_a_host_steps_aside_and_returns(cluster):
     """It gets the writes that it has missed."""
     node = cluster.address(2)
@@ -49,6 +63,8 @@ def test_a_host_steps_aside_and_returns(cluster):
 
     assert say(cluster, "sick-hosts", "--aside", node) == f"Sick hosts step aside.\n{node} stays aside.\n"
     wait_until(lambda: f"{node} has stepped aside" in say(cluster, "health"), "the host to step aside")
+    assert b"up, standby, waits for its return to service" in cluster.dog("node", "states", node).stdout
+    assert json.loads(cluster.dog("node", "states", "--json").stdout)[0]["replicas"] in ("serving", "standby")
     write(cluster, "disk", 4 * MiB - 4096, b"y" * 8192)
     assert json.loads(say(cluster, "sick-hosts", "--auto", node, "--json")) == {"on": True, "overrides": {}}
     wait_until(lambda: cluster.dog("cluster", "health", check=False).returncode == 0, "a healthy cluster")

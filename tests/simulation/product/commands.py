@@ -130,6 +130,7 @@ class Operator:
         options = {
             "redundancy": redundancy, "object_bytes": plan.object_bytes, "write_back": kind == WRITE_BACK,
             "passphrase": "secret" if kind == ENCRYPTED else None,
+            "disk_class": "" if self.world.volumes else plan.disk_class,
         }  # fmt: skip
         made = self.insist(
             f"create {image.volume} {redundancy} {kind}",

@@ -49,6 +49,8 @@ class Node(Supervisor):
     def _main(self):
         config, _ = parse(["sheep", "-f", "--config", CONFIG])
         config = replace(siblings(config)[self.index] if config.others else config, dog=())
+        if name := self.host.world.plan.class_of(self.host.number):
+            config = replace(config, disk_classes=(("/", name),))
         try:
             config = prepare_paths(replace(config, recovery_delay_s=self.host.world.plan.grace_s))
             StoreDirectory(config.base).lock()
@@ -91,7 +93,7 @@ class Machine(Host):
 
     def __init__(self, world, number, layout):
         super().__init__(f"h{number}", f"10.0.0.{number + 1}")
-        self.world, self.layout = world, layout
+        self.world, self.number, self.layout = world, number, layout
         self.disks = {"/": FileSystem(self, DISK_BYTES)}
         self.root = self.disks["/"].root
         self.removed = self.joined = False

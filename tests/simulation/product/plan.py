@@ -42,6 +42,7 @@ class Plan:
     :param volume: the kind of the first volume.
     :param sequence: as in ``SEQUENCES``.
     :param survivals: for each power cut, one of these is the probability that something unflushed survives.
+    :param disk_class: of the first volume, or empty. Some hosts have disks of another class.
     :param planted: the name of a bug in ``planted``.
     :param mutation: a change of the product (``tests.mutations``).
     :param probed: the files in which the run records the branches that it takes.
@@ -64,6 +65,7 @@ class Plan:
     volume: str
     sequence: str
     survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
+    disk_class: str = ""
     planted: str = ""
     mutation: tuple = ()
     probed: tuple[str, ...] = ()
@@ -98,6 +100,7 @@ class Plan:
             degraded_writes=chance.random() < 0.7 or (count, default) == (4, "2"),
             volume=VOLUMES[seed // SEEDS_PER_CLUSTER % len(VOLUMES)],
             sequence=SEQUENCES[seed % SEEDS_PER_CLUSTER],
+            disk_class="ssd" * (chance.random() < 0.2),
         )
         return replace(plan, **fixed)
 
@@ -112,8 +115,19 @@ class Plan:
         """Every volume survives the loss of so many hosts."""
         return min(REDUNDANCIES[name][1] for name in self.redundancies)
 
+    def class_of(self, host):
+        """The class of the disks of the host with that number. The first volume's class has a zone for each shard."""
+        needed = max(REDUNDANCIES[name][0] for name in self.redundancies)
+        return self.disk_class and ("hdd" if host == needed else self.disk_class)
+
     @property
     def features(self):
         """Words for the statistics of a hunt."""
         count = sum(layout != WITNESS for layout in self.hosts)
-        return [f"{count} hosts", *dict.fromkeys(self.hosts), *(f"redundancy {name}" for name in self.redundancies)]
+        classes = ["disk classes"] * bool(self.disk_class)
+        return [
+            f"{count} hosts",
+            *classes,
+            *dict.fromkeys(self.hosts),
+            *(f"redundancy {name}" for name in self.redundancies),
+        ]

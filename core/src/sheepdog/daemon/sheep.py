@@ -275,9 +275,7 @@ class Sheep:
         membership, settings = self.control.membership, self.control.settings
         settings.follow(REMOVED, lambda _: self.recovery.nodes_removed(map(os.fsdecode, settings.of(REMOVED))))
         watch = parts.disk_watch
-        probes = Probes(
-            self.state, self.peers, self.dispatcher, watch.flush_all if watch else None, self.stats.requests
-        )
+        probes = Probes(self.state, self.peers, self.dispatcher, watch.flush_all if watch else None, self.stats.work)
         self.sick_nodes = SickNodes(
             self.state, membership, self.backend, self.peers, Trials(self.state, self.peers, probes),
             lambda: max(self.peers.longest_wait_s(), watch.working_s() if watch else 0.0),
@@ -420,6 +418,8 @@ class Sheep:
             "standby": self.state.ring.vacancies.is_idle(self.state.me.id) and bool(self.state.me.space),
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **(self.disk_manager.facts() if self.disk_manager is not None else {}),
+            "undegraded": self.state.undegraded(),
+            **self.recovery.facts(),
             **self.damage.facts(),
             **self.standby_paths.facts(),
         }

@@ -22,13 +22,13 @@ from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
 from sheepdog.model.ring import Ring
 from sheepdog.model.settings import DEGRADED_WRITES, ON
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
+from sheepdog.model.vacancies import obstacle_for
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.settings_view import View
 
 CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
 OK: Final = ClusterStatus.OK
 """An alias for the data path, because looking up an enum member costs as much as two calls."""
-_WITHOUT_VACANCIES = ClusterFlag.STRICT | ClusterFlag.RECYCLE_VID
 
 
 def always() -> bool:
@@ -118,9 +118,27 @@ class SheepState:
     @property
     def allows_vacancies(self) -> bool:
         """Whether an epoch may have a layout or sick nodes. It is the same on all members of a running cluster."""
-        is_wanted = self.settings.text(DEGRADED_WRITES, b"") == ON and not self.recovery_disabled
-        has_features = self.thin and self.features.on >= {Feature.METADATA, Feature.VACANCIES}
-        return is_wanted and has_features and not self.flags & _WITHOUT_VACANCIES and not self.ring.classes
+        return not self._vacancies_obstacle()
+
+    def _vacancies_obstacle(self) -> str:
+        on = self.features.on
+        obstacles = (
+            (self.settings.text(DEGRADED_WRITES, b"") != ON, "the setting is off"),
+            (not self.thin, "the cluster is not thin"),
+            (not on >= {Feature.METADATA, Feature.VACANCIES}, "the upgrade is not finished"),
+            (self.recovery_disabled, "recovery is disabled"),
+            (self.flags & ClusterFlag.STRICT, "the cluster is strict"),
+            (self.flags & ClusterFlag.RECYCLE_VID, "the cluster reuses volume ids"),
+            (self.ring.classes and Feature.CLASS_VACANCIES not in on, "disk classes need 'dog cluster finish-upgrade'"),
+        )
+        return next((why for applies, why in obstacles if applies), "")
+
+    def undegraded(self) -> dict[str, str]:
+        """Why degraded writes have no effect at present, by the policy byte as text. Other policies are left out."""
+        general, ring = self._vacancies_obstacle(), self.ring
+        storage = ring.vacancies.layout or ring.storage
+        found = {str(policy): general or obstacle_for(policy, storage) for policy in sorted({0, *self.vdis.policies})}
+        return {policy: why for policy, why in found.items() if why}
 
     @property
     def needed_features(self) -> frozenset[str]:

@@ -19,6 +19,7 @@ class Feature(StrEnum):
     """The names are stored and exchanged, so they never change."""
 
     ATTACHMENTS = "attachments"
+    CLASS_VACANCIES = "class-vacancies"
     DISK_CLASSES = "disk-classes"
     DRAIN = "drain"
     METADATA = "metadata"

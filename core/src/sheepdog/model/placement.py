@@ -64,25 +64,15 @@ class Placing:
     def nodes_of(self, ring: Ring, oid: int, copies: int, policy: int = 0) -> tuple[Node, ...]:
         """The nodes that store the object in the epoch of that ring, with the primary first.
 
-        If its class has too few zones, other zones make up for them. An object thus has as many shards as it would have
-        without a class, and no rule about redundancy needs to know of classes.
-
         :param policy: of an erasure-coded object. Its shard indexes may have a gap (``positions_of``).
         """
-        placed_as = self.placement_oid(oid)
+        placed_as, name = self.placement_oid(oid), self.class_of_object(ring, oid)
         if ring.is_on_layout(oid, policy):
-            return ring.serving(placed_as, copies)
-        name = self.class_of_object(ring, oid)
-        if not name:
-            return ring.holders(placed_as, copies)
-        found = ring.of_class(name).holders(placed_as, copies)
-        if len(found) >= min(copies, ring.zones):
-            return found
-        taken = {node.zone for node in found}
-        return (*found, *(node for node in ring.holders(placed_as, copies) if node.zone not in taken))[:copies]
+            return ring.serving(placed_as, copies, name)
+        return ring.holders_in(name, placed_as, copies) if name else ring.holders(placed_as, copies)
 
     def positions_of(self, ring: Ring, oid: int, copies: int, policy: int) -> Iterable[tuple[int, Node]]:
         """As ``nodes_of``, with the position of each node. It is the index of an erasure-coded shard."""
         if policy and ring.vacancies.vacant and ring.is_on_layout(oid, policy):
-            return ring.serving_shards(self.placement_oid(oid), copies)
+            return ring.serving_shards(self.placement_oid(oid), copies, self.class_of_object(ring, oid))
         return enumerate(self.nodes_of(ring, oid, copies, policy))

@@ -151,7 +151,8 @@ class Ring:
 
     def __init__(self, nodes: Iterable[Node], classes: ClassMap = NO_CLASSES) -> None:
         self.classes, self.vacancies = classes, classes.vacancies
-        self._layout = Ring(self.vacancies.layout) if self.vacancies.layout else None
+        kept = self.vacancies.layout
+        self._layout = Ring(kept, replace(classes, vacancies=NO_VACANCIES)) if kept else None
         self.layout_zones = self._layout.zones if self._layout is not None else 0
         self._plain: Ring | None = None
         self._of_classes: dict[str, Ring] = {}
@@ -198,22 +199,37 @@ class Ring:
         """Whether the layout of this epoch places an object that has this policy (``model.vacancies``)."""
         return self.layout_zones > 0 and is_data(oid) and follows_layout(policy, self.layout_zones)
 
-    def serving(self, oid: int, copies: int) -> tuple[Node, ...]:
-        """As ``holders``, for a data object that the layout of this epoch places.
+    def serving(self, oid: int, copies: int, name: str = "") -> tuple[Node, ...]:
+        """As ``holders_in``, for a data object that the layout of this epoch places.
 
         The next node of the layout fills a vacant position only if too few replicas would be left.
         """
         assert self._layout is not None, "the epoch has no layout"
-        found, vacant = self._layout.holders(oid, copies), self.vacancies.vacant
+        found, vacant = self._layout.holders_in(name, oid, copies), self.vacancies.vacant
         kept = tuple(node for node in found if node.id not in vacant) if vacant else found
         if len(kept) < min(copies, REPLICAS_MIN):
-            return tuple(node for node in self._layout.holders(oid, copies + 1) if node.id not in vacant)
+            return tuple(node for node in self._layout.holders_in(name, oid, copies + 1) if node.id not in vacant)
         return kept
 
-    def serving_shards(self, oid: int, shards: int) -> list[tuple[int, Node]]:
+    def serving_shards(self, oid: int, shards: int, name: str = "") -> list[tuple[int, Node]]:
         """As ``serving``, for an erasure-coded object. Each node comes with the index of its shard."""
         assert self._layout is not None, "the epoch has no layout"
-        return [one for one in enumerate(self._layout.holders(oid, shards)) if one[1].id not in self.vacancies.vacant]
+        placed = enumerate(self._layout.holders_in(name, oid, shards))
+        return [one for one in placed if one[1].id not in self.vacancies.vacant]
+
+    def holders_in(self, name: str, oid: int, copies: int) -> tuple[Node, ...]:
+        """As ``holders``, for an object of that disk class, or of none.
+
+        If the class has too few zones, other zones make up for them. An object thus has as many shards as it would have
+        without a class, and no rule about redundancy needs to know of classes.
+        """
+        if not name:
+            return self.holders(oid, copies)
+        found = self.of_class(name).holders(oid, copies)
+        if len(found) >= min(copies, self.zones):
+            return found
+        taken = {node.zone for node in found}
+        return (*found, *(node for node in self.holders(oid, copies) if node.zone not in taken))[:copies]
 
     def of_class(self, name: str) -> Ring:
         """The ring of the storage nodes that have disks of a class."""

@@ -15,6 +15,7 @@ FACTOR = 10  # times as slow as the other nodes
 FLUSH_S_MIN = 0.5  # more than a busy spinning disk needs, which may stand beside flash
 ANSWER_S_MIN = 0.08
 BUSY_PER_S = 1000  # a node that serves so many requests answers late because of them
+BUSY_BYTES_PER_S = 4 << 20  # and so does one whose own guests get so much done, in requests of any size
 FLUSHES, ANSWERS = "flushes", "answers"
 
 
@@ -24,12 +25,14 @@ class Timings(NamedTuple):
     :param answers_s: of probes that need no disk. It is empty for the node that has sent them.
     :param disk: the one that has ended most flushes last; empty if none has ended.
     :param requests_per_s: that the node has served meanwhile.
+    :param guest_bytes_per_s: that it has read and written for its own guests.
     """
 
     answers_s: Sequence[float]
     flushes_s: Sequence[float]
     disk: str = ""
     requests_per_s: float = 0.0
+    guest_bytes_per_s: float = 0.0
 
 
 class Symptom(NamedTuple):
@@ -51,13 +54,17 @@ def slowness_text(what: str, its_s: float, usual_s: float) -> str:
 
 
 def symptoms(timings: Mapping[NodeId, Timings], zones: Mapping[NodeId, int]) -> dict[NodeId, Symptom]:
-    """The nodes that are much slower than those of the other zones. If all are slow, none is."""
+    """The nodes that are much slower than those of the other zones. If all are slow, none is.
+
+    A node is judged by the work that it gets done. Stepping aside would not take its own guests off it.
+    """
     found = {}
     for node, its in timings.items():
         others = [one for other, one in timings.items() if zones[other] != zones[node]]
         answers = _compare(ANSWERS, its.answers_s, [one.answers_s for one in others], ANSWER_S_MIN)
-        flushes = _compare(FLUSHES, its.flushes_s, [one.flushes_s for one in others], FLUSH_S_MIN)
-        if answers is not None and its.requests_per_s < BUSY_PER_S:
+        load = its.guest_bytes_per_s / BUSY_BYTES_PER_S
+        flushes = _compare(FLUSHES, its.flushes_s, [one.flushes_s for one in others], FLUSH_S_MIN * (1 + load))
+        if answers is not None and its.requests_per_s < BUSY_PER_S and load < 1:
             found[node] = answers
         elif flushes is not None and flushes.its_s > 2 * fmean(its.answers_s or [0]):
             found[node] = flushes._replace(disk=its.disk)

@@ -23,6 +23,16 @@ def follows_layout(policy: int, zones: int) -> bool:
     return zones > 0 if not policy else parity_shards(policy) >= 2 and zones >= data_shards(policy) + 2
 
 
+def obstacle_for(policy: int, storage: Sequence[Node]) -> str:
+    """Why a layout of these nodes could not keep objects of this policy in place while one zone is away, if so."""
+    zones, needed = len({node.zone for node in storage}), data_shards(policy) + 2 if policy else REPLICAS_MIN + 1
+    if policy and parity_shards(policy) < 2:
+        return "a code with one parity shard can spare none"
+    if len(storage) > LAYOUT_NODES_MAX:
+        return f"the cluster has more than {LAYOUT_NODES_MAX} storage nodes"
+    return f"that takes {needed} zones which store data, and there are {zones}" if zones < needed else ""
+
+
 @dataclass(frozen=True, slots=True)
 class Vacancies:
     """

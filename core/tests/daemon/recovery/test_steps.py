@@ -155,7 +155,7 @@ def catch_up(made):
     copier.copy.side_effect = lambda blocks, **_: set(blocks)
     plane.state.vdis.schemes[vid_of(1)] = 2, 0, 22, 0
     made.put(0, 1, b"x")
-    recovery, others = plane.recovery, (AsyncMock(), AsyncMock(), plane.executor, plane.clock, MagicMock())
+    recovery, others = plane.recovery, (AsyncMock(), AsyncMock(), plane.executor, plane.clock, MagicMock(), AsyncMock())
     one = CatchUp(
         plane.state,
         recovery.shared,

@@ -9,6 +9,8 @@ from typer import Argument, Option, Typer
 
 from sheepdog.model.features import Feature
 from sheepdog.model.hosts import nodes_of, split_host
+from sheepdog.model.plural import plural
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, OFF, ON, SERVE, SICK_HOSTS, Change
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.management import failing
@@ -17,6 +19,8 @@ from sheepdog_cli.dog.node.hosts import host_address
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, fail, misuse
+
+NAMED_MAX = 10  # volumes in one line; the JSON has all
 
 app = Typer()
 
@@ -34,10 +38,25 @@ def degraded_writes(
         if wanted:
             management.change_settings(session.call, [Change(DEGRADED_WRITES, b"", ON if wanted == ON else None)])
         is_on = _texts(session, DEGRADED_WRITES).get("") == ON
+        without = _without_effect(session) if is_on else {}
     if as_json:
-        print_json({"on": is_on})
-    else:
-        sys.stdout.write(f"Degraded writes are {ON if is_on else OFF}.\n")
+        print_json({"on": is_on, **({"without_effect": without} if without else {})})
+        return
+    sys.stdout.write(f"Degraded writes are {ON if is_on else OFF}.\n")
+    for why in dict.fromkeys(without.values()):
+        names = [name for name, its in without.items() if its == why]
+        more = f" and {plural(len(names) - NAMED_MAX, 'other volume')}" * (len(names) > NAMED_MAX)
+        sys.stdout.write(f"They have no effect at present on {', '.join(names[:NAMED_MAX])}{more}: {why}.\n")
+
+
+def _without_effect(session: Session) -> dict[str, str]:
+    """By the name of each such volume, why its writes would wait for a rebuild. Release 1.4 gives no reasons."""
+    reasons, found = health(session).get("undegraded", {}), {}
+    for volume in management.cluster(session).list_volumes():
+        if volume.redundancy:
+            kind = CopyPolicy.parse(volume.redundancy)
+            found[volume.name] = reasons.get(str(kind.policy), "a single replica cannot be spared" * (kind.copies < 2))
+    return {name: why for name, why in found.items() if why}
 
 
 @app.command("sick-hosts")

@@ -22,6 +22,7 @@ from sheepdog_cli.dog.contact import resolve_member
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.names import shown_names
 from sheepdog_cli.dog.node.plugging import advise_release, disk_path, mounted_at, unmount
+from sheepdog_cli.dog.node.replicas import Replicas, replicas_of
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
@@ -215,8 +216,9 @@ def states(
     address = None if host is None else host_address(session, host)
     with failing("list the nodes"):
         nodes = management.cluster(session).node_states(address)
+    replicas = {} if raw and not as_json else replicas_of(session, nodes)
     if as_json:
-        print_json([asdict(node) for node in nodes])
+        print_json([asdict(node) | replicas.get(node.name, Replicas())._asdict() for node in nodes])
     elif raw:
         for node in nodes:
             sys.stdout.write(f"{node.name} {node.zone} {','.join(_states(node))} {node.maintenance_s}\n")
@@ -225,7 +227,8 @@ def states(
         rows = [("Node", "Zone", "State")]
         for node in nodes:
             name = node.name if node.removed else names.node(node.name)
-            rows.append((name, names.zone(node.zone), ", ".join(_states(node).values())))
+            texts = (*_states(node).values(), *replicas.get(node.name, Replicas()).texts())
+            rows.append((name, names.zone(node.zone), ", ".join(texts)))
         width, zones = max(len(row[0]) for row in rows), max(10, *(len(row[1]) for row in rows))
         sys.stdout.writelines(f"{name:{width}}  {zone:>{zones}}  {state}\n" for name, zone, state in rows)
 

@@ -95,7 +95,7 @@ class BlockCopier:
 
         :param blocks: the same ones for all shards of an object.
         :param urgent: requests wait for it. Otherwise it keeps to the rate that the guests allow.
-        :raises SheepdogError: the store has failed, or no node answers and it is not urgent.
+        :raises SheepdogError: the store has failed. If it is not urgent, also if the disk is full or no node answers.
         """
         objects: dict[int, _Object] = {}
         for key, bitmap in blocks.items():
@@ -141,13 +141,13 @@ class BlockCopier:
             raise failure or RequestError("the epoch changed", result=Result.OLD_NODE_VER)
         written: set[ShardKey] = set()
         if found:
-            await self._writer.in_queues(found, lambda keys: written.update(self._write(keys, objects)))
+            await self._writer.in_queues(found, lambda keys: written.update(self._write(keys, objects, urgent)))
         return written
 
-    def _write(self, keys: list[ShardKey], objects: Mapping[int, _Object]) -> list[ShardKey]:
+    def _write(self, keys: list[ShardKey], objects: Mapping[int, _Object], urgent: bool) -> list[ShardKey]:
         store, written = self._writer.shards.store, []
         for key in keys:
-            with suppress(ObjectNotFound, StoreFull):
+            with suppress(ObjectNotFound, *[StoreFull] * urgent):  # the other rounds wait for space
                 reserved = objects[key.oid].may_be_reserved and store.reserved(key)
                 objects[key.oid].patch(key.index, reserved=reserved).apply(store, key, sparse=True, durable=False)
                 written.append(key)

@@ -13,7 +13,7 @@ so the node repeats what it has copied since that source's last answer.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -26,7 +26,7 @@ from sheepdog.daemon.recovery.block_copier import BlockCopier
 from sheepdog.daemon.recovery.block_record import WHOLE, Changes, add_changes
 from sheepdog.daemon.recovery.change_sources import ChangeSources
 from sheepdog.daemon.recovery.fetch import RingOf
-from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.missing import ROOM_RETRY_S, Missing
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask
 from sheepdog.daemon.recovery.shared_state import SharedState
@@ -34,8 +34,9 @@ from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.state import LAST_ROUND, OUTSIDE, STANDBY
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.model.ring import Ring
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -67,14 +68,18 @@ class CatchUp:
     _executor: Executor
     _clock: Clock
     _spawn: Spawn
+    _make_room: Callable[[], Awaitable[bool]]
 
     def __post_init__(self) -> None:
         self._standby, self._replicas = self._shared.standby, self._shared.replicas
         self._sources: ChangeSources | None = None
         self._behind: Changes = {}  # the changes that have been asked for, and are not applied yet
+        self._lacking: list[ShardKey] = []  # the shards that those changes have left to be fetched
         self._working = anyio.Lock(fast_acquire=True)
         self._following = False
         self._rounds_left = 0
+        self.lacks_room = False
+        """The last round has found no space. The node is not ready then, however long that takes."""
 
     @property
     def is_ready(self) -> bool:
@@ -131,6 +136,7 @@ class CatchUp:
             async with self._working:
                 if self._may_follow() and await self._pull():
                     await self._apply([oid for oid, blocks in self._behind.items() if blocks == WHOLE])
+                    self._lacking = []
             self._follow_soon()
 
     def _may_follow(self) -> bool:
@@ -148,14 +154,19 @@ class CatchUp:
         try:
             while self._may_follow():
                 try:
+                    if self.lacks_room:
+                        await self._make_room()
                     await self._round()
+                    self.lacks_room = False
                 except SheepdogError as error:
                     logger.info("catching up will be retried: %s", error)
-                    self._rounds_left = max(self._rounds_left - 1, 0)  # the last round can do without the blocks
-                    await anyio.sleep(RETRY_S)
+                    self.lacks_room = error.result == Result.NO_SPACE
+                    # The last round can do without the blocks of a silent node, but not without space.
+                    self._rounds_left = ROUNDS_MAX if self.lacks_room else max(self._rounds_left - 1, 0)
+                    await anyio.sleep(ROOM_RETRY_S if self.lacks_room else RETRY_S)
                 await anyio.sleep(PAUSE_S)
         finally:
-            self._following = False
+            self._following = self.lacks_room = False
 
     async def _round(self) -> None:
         began_s = self._clock.monotonic()
@@ -163,7 +174,8 @@ class CatchUp:
             if not self._may_follow() or not await self._pull():
                 self._rounds_left = 0  # more rounds are of no use
                 return
-            missing = await self._apply(list(self._behind))
+            await self._apply(list(self._behind))
+        missing, self._lacking = dict.fromkeys([*self._lacking, *self._missing.no_room]), []
         wanted = (key for key in missing if key not in self._missing.todo and self._shared.takes(key))
 
         async def fetch() -> None:
@@ -173,6 +185,8 @@ class CatchUp:
         async with anyio.create_task_group() as tasks:
             for _ in range(PARALLEL):
                 tasks.start_soon(fetch)
+        if any(key not in self._missing.todo and self._shared.takes(key) for key in self._missing.no_room):
+            raise StoreFull("no space for the standby shards")
         is_short = self._clock.monotonic() - began_s < SHORT_S
         if self._passes.is_running:  # its fetches hold changes back, and take a part of the allowed rate
             self._rounds_left = ROUNDS_MAX
@@ -190,13 +204,12 @@ class CatchUp:
             add([*copied.items(), *standby.take_copied().items(), *((key.oid, WHOLE) for key in arriving)])
         return is_complete
 
-    async def _apply(self, oids: Sequence[int], *, last: bool = False) -> list[ShardKey]:
-        """Applies the changes of these objects. Returns those that the node lacks now, and has not lacked before.
+    async def _apply(self, oids: Sequence[int], *, last: bool = False) -> None:
+        """Applies the changes of these objects, and adds to ``_lacking``.
 
         :param last: nothing is left for another round.
         """
         assert self._working.locked(), "two rounds could apply the changes of one block in the wrong order"
-        missing: list[ShardKey] = []
         behind, shards, standby = self._behind, self._shards, self._standby
         blocks_left = LAST_BLOCKS_MAX
         for batch in _batches(oids, behind):
@@ -216,10 +229,9 @@ class CatchUp:
             if outdated := [key for key in keys if key in here and key not in patched]:
                 await self._marker.retire_keys(outdated, self._shared.notes.progress.standby)
             done = [key for key in keys if key not in later and key not in patched]
-            missing += (key for key in done if key in here or behind[key.oid] == WHOLE)
+            self._lacking += (key for key in done if key in here or behind[key.oid] == WHOLE)
             for oid in set(batch).difference(key.oid for key in later):
                 del behind[oid]
-        return missing
 
     def _is_being_fetched(self, key: ShardKey) -> bool:
         return key in self._passes.batched or self._missing.under_way(key)
@@ -271,7 +283,7 @@ class CatchUp:
             await self._executor.run(self._shards.store.sync_stale)
         progress.standby = 0
         await self._shared.save(self._executor)
-        self._sources, self._behind = None, {}
+        self._sources, self._behind, self._lacking = None, {}, []
         self._marker.standby_ended()
         self._replicas.end_standby()
 

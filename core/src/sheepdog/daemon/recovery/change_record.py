@@ -154,7 +154,7 @@ class ChangeRecord:
             "epoch": state.epoch,
             "changed": self._changed_after(since),
             "nodes": sorted({(node.id.text, node.zone) for ring in rings.values() for node in ring.storage}),
-            "redundant": 1 not in state.widths and not any(ring.classes for ring in rings.values()),
+            "redundant": 1 not in state.widths,
             "standby": zones if state.allows_vacancies and zones >= REPLICAS_MIN else 0,
             "coded": any(policy and follows_layout(policy, zones) for policy in state.vdis.policies),
         }

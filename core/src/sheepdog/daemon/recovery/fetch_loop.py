@@ -16,7 +16,7 @@ from sheepdog.daemon.interfaces import Awaited
 from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.lister import LIST_RETRY_S
-from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.missing import ROOM_RETRY_S, Missing
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.run_state import Causes, RunState
@@ -28,7 +28,6 @@ from sheepdog.model.plural import plural
 logger = logging.getLogger(__name__)
 
 RETRY_S = 0.5
-ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
 
 
 @dataclass(eq=False, repr=False)
@@ -76,11 +75,13 @@ class FetchLoop:
                 await anyio.sleep(RETRY_S)
                 continue
             await passes.run(deferred, partial(self._halted, changes))
-            if deferred and awaited and missing.todo.keys() <= deferred:
+            # A layout lasts for the nodes that keep their positions in it. Others must not keep a member from serving.
+            is_kept = not layout or any(node.id == one.node.id for one in awaited for node in layout)
+            if deferred and awaited and is_kept and missing.todo.keys() <= deferred:
                 await self._wait_for(awaited, changes)
                 continue
             if layout and missing.todo.keys() <= deferred:
-                await self._await_end_of_layout(changes)
+                await self._await_end_of_layout(changes, bool(deferred and awaited))
                 continue
             if (missing.no_room or passes.paused) and await self._purger.make_room():
                 continue
@@ -97,10 +98,10 @@ class FetchLoop:
         is_needed = any(key not in deferred and wanted(key.oid) == key.index for key in self._missing.todo)
         return not is_needed or await self._catch_up.begin()
 
-    async def _await_end_of_layout(self, changes: int) -> None:
-        """Announces when this node is ready, and returns when anything has changed."""
+    async def _await_end_of_layout(self, changes: int, defers: bool) -> None:
+        """Announces when this node is ready. Returns when anything has changed, or the wait for which it ``defers``."""
         state, epoch, is_announced = self._state, self._state.epoch, False
-        while not self._halted(changes):
+        while not self._halted(changes) and not (defers and not self._awaited()):
             self._run.waiting_for = awaited = tuple(self._awaited())
             # A sick node keeps its replicas while it may return, and while no other zone can take them.
             keeps = state.me.id in state.ring.vacancies.sick and (awaited or self._deferral.keeps_sick)

@@ -44,6 +44,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 COMPARE_BYTES_MIN = 64 << 10  # from this size on, asking for a digest is cheaper than fetching what we may have already
+ROOM_RETRY_S = 5.0  # between attempts to store a shard that has found no space
 
 # After these results the shard stays on the list. Otherwise the cluster would count on a shard that does not exist.
 _AGAIN = RETRYABLE | {Result.NO_SPACE}

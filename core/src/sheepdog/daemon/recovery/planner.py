@@ -95,11 +95,10 @@ class Planner:
             return causes.replaced()
         todo, overfull, self._cramped = survey
         await self._crowding.begin(self._ring_of)
-        clean = await self._ring_of(shared.progress.clean_epoch) if todo and shared.progress.clean_epoch else None
+        if todo and shared.progress.clean_epoch:
+            await self._deferral.recall(self._ring_of, shared.progress.clean_epoch)
         if state.epoch != epoch or causes.replaced():
             return True
-        if clean is not None:
-            self._deferral.missed(clean)
         missing.todo, misplaced = todo, set() if state.conversion_postponed else misplaced
         missing.todo.update(dict.fromkeys(sorted(misplaced)))
         missing.misplaced, self._relocated = misplaced, set(misplaced)

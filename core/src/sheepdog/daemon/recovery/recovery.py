@@ -184,14 +184,15 @@ class Recovery:
 
         # The phases of a recovery.
         marker, crowding = self._marker, Crowding(state, shared, placer, writer, index, executor, clock)
-        self._deferral = deferral = Deferral(state, placer, clock, delay_s)
+        self._deferral = deferral = Deferral(state, placer, index, executor, clock, delay_s)
         self.is_in_maintenance = deferral.is_in_maintenance
         self._passes = passes = Passes(missing, self.batches, marker, crowding, pace, parallel)
         own_ring = partial(_ring_or_none, ring_of)
         self._copier = copier = BlockCopier(state, placer, writer, pace, executor, ask, release)
         self._catch_up = catch_up = CatchUp(
-            state, shared, shards, marker, copier, missing, passes, own_ring, ask, executor, clock, spawn
-        )
+            state, shared, shards, marker, copier, missing, passes, own_ring, ask, executor, clock, spawn,
+            purger.make_room,
+        )  # fmt: skip
         self._returning = returning = Returning(state, shared, marker, catch_up, writer, executor, own_ring, ask)
         self._saved = saved = SavedProgress(
             state, shared, returning, marker, index, self._disks, executor, spawn, unproven
@@ -347,6 +348,11 @@ class Recovery:
     def clean_epoch(self) -> int:
         """The newest epoch in which all members finished recovery, as far as this sheep knows."""
         return self.shared.progress.clean_epoch
+
+    def facts(self) -> Fields:
+        """For health: the ``State`` of the replicas (empty on a gateway), and whether they wait for space."""
+        no_room = bool(self.missing.no_room) or self._catch_up.lacks_room
+        return {"replicas": "" if self.shared.is_gateway else str(self.shared.replicas.now), "no_room": no_room}
 
     def whole(self) -> bool:
         """Whether the current epoch is clean, and this node is neither recovering nor missing a shard."""

@@ -148,6 +148,11 @@ class Loads:
                 record.take(other)
         return {kind: record.load() for kind, record in zip(KINDS, total.records, strict=True)}
 
+    def moved_bytes(self) -> int:
+        """Of all reads and writes that have ended."""
+        volumes = (*self._volumes.values(), self._others, self._past)
+        return sum(volume.records[READ].bytes + volume.records[WRITE].bytes for volume in volumes)
+
     def _make_room(self) -> None:
         now = self._now()
         for volume in self._volumes.values():

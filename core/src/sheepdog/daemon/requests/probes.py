@@ -27,7 +27,7 @@ from sheepdog.wire.results import Result
 AGAIN_S = 0.5  # between the starts of two probes
 BACK_S = 2.0  # for the probes that a sheep sends on request
 PADDING = bytes(16 << 10)
-_ANSWER = Struct("<?3xQ")  # whether the cluster runs, which release 1.3 asks for, and the requests so far
+_ANSWER = Struct("<?3xQQ")  # whether the cluster runs, which release 1.3 asks for, and the work so far
 
 
 class Contact(NamedTuple):
@@ -51,14 +51,14 @@ class Probes:
         peers: PeerPool,
         dispatcher: Dispatcher,
         flush: Callable[[], Awaitable[str]] | None = None,
-        requests: Callable[[], int] = int,
+        work: Callable[[], tuple[int, int]] = lambda: (0, 0),
     ) -> None:
         """
         :param flush: flushes each disk, and returns the one that has taken longest.
-        :param requests: returns the number of requests that this sheep has served.
+        :param work: returns the number of requests that this sheep has served, and the bytes of its own guests.
         """
         self._flush = flush
-        self._requests = requests
+        self._work = work
         self._state = state
         self._peers = peers
         dispatcher.path(PROBE, self._answer, force=True)
@@ -89,17 +89,17 @@ class Probes:
             tasks.cancel_scope.cancel()
         return answered
 
-    async def timed(self, node: NodeId, *, flush: bool) -> tuple[str, int]:
-        """One probe over the usual connection. Returns the node's slowest disk, and the requests that it has served.
+    async def timed(self, node: NodeId, *, flush: bool) -> tuple[str, int, int]:
+        """One probe over the usual connection. Returns the node's slowest disk, and its ``work``.
 
         :param flush: the node flushes its disks first. An older release does not.
         :raises TransportError: no answer.
         """
         if node == self._state.me.id:
-            return await self._flush() if flush and self._flush else "", self._requests()
+            return await self._flush() if flush and self._flush else "", *self._work()
         response = await self._peers.call(node, Request(PROBE, body=PADDING, variant=bytes([flush])))
-        _, requests = _ANSWER.unpack_from(response.variant.ljust(_ANSWER.size, b"\0"))
-        return os.fsdecode(bytes(response.body)), requests
+        _, requests, guest_bytes = _ANSWER.unpack_from(response.variant.ljust(_ANSWER.size, b"\0"))
+        return os.fsdecode(bytes(response.body)), requests, guest_bytes
 
     async def contact(self, node: NodeId) -> Contact | None:
         """Tests the path to the node in both directions. ``None``: it does not answer."""
@@ -118,7 +118,7 @@ class Probes:
 
     def _answer(self, connection: ClientConnection, request: Request) -> None:
         def reply(disk: str = "") -> None:
-            connection.reply(request, 0, _ANSWER.pack(self._state.status is OK, self._requests()), os.fsencode(disk))
+            connection.reply(request, 0, _ANSWER.pack(self._state.status is OK, *self._work()), os.fsencode(disk))
 
         async def reply_after(flush: Callable[[], Awaitable[str]]) -> None:
             disk = await flush()

@@ -71,6 +71,10 @@ class Stats:
         """The number of requests so far, from clients and from other sheep."""
         return self.gateway.total + self.peer.total
 
+    def work(self) -> tuple[int, int]:
+        """``requests``, and the bytes that this sheep has read and written for its own guests."""
+        return self.requests(), 0 if self.loads is None else self.loads.moved_bytes()
+
     def client_requests(self) -> int:
         """As ``requests``, without the resync requests and the shard creations that other sheep send."""
         return self.requests() - self.peer.by_opcode[SETTLE] - self.peer.by_opcode[Op.CREATE_AND_WRITE_PEER]

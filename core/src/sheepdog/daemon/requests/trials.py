@@ -28,14 +28,12 @@ class _Probed:
 
     times: tuple[list[list[float]], list[list[float]]] = field(default_factory=lambda: ([], []))
     disks: Counter[str] = field(default_factory=Counter)
-    requests: list[int] = field(default_factory=list)
+    work: list[tuple[int, int]] = field(default_factory=list)  # the counters in each answer
 
     def timings(self, now_s: float) -> Timings:
         answers_s, flushes_s = ([(end or now_s) - begin for begin, end in some] for some in self.times)
-        served = max(self.requests, default=0) - min(self.requests, default=0)
-        return Timings(
-            answers_s, flushes_s, max(self.disks, key=self.disks.__getitem__, default=""), served / (PROBES * PAUSE_S)
-        )
+        rates = ((max(counts) - min(counts)) / (PROBES * PAUSE_S) for counts in zip(*self.work, strict=True))
+        return Timings(answers_s, flushes_s, max(self.disks, key=self.disks.__getitem__, default=""), *rates)
 
 
 @dataclass(eq=False, repr=False)
@@ -58,10 +56,10 @@ class Trials:
             its = probed[node]
             its.times[flush].append(times := [clock.monotonic(), 0.0])
             with suppress(TransportError):
-                disk, requests = await self._probes.timed(node, flush=flush)
+                disk, requests, guest_bytes = await self._probes.timed(node, flush=flush)
                 times[1] = clock.monotonic()
                 its.disks.update([disk] if disk else [])
-                its.requests.append(requests)
+                its.work.append((requests, guest_bytes))
 
         async with anyio.create_task_group() as tasks:
             for _ in range(PROBES):
