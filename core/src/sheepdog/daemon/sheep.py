@@ -262,7 +262,7 @@ class Sheep:
         data = DataPlane(
             backend=self.backend, peers=self.peers, objects=self.objects, gateway=self.gateway, schemes=schemes,
             keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
-            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers, store_executor),
+            staging=self.recovery.make_staging(schemes, lambda: self.objects),
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
         )  # fmt: skip
         options = ControlOptions(

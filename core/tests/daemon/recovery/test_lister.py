@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -30,7 +31,7 @@ async def test_the_next_epoch_begins_at_once() -> None:
         raise TransportError("nobody is there")
 
     state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead), vacancies=NO_VACANCIES))
-    lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None, None, None)
+    lister = Lister(Mock(state=state, peers=SimpleNamespace(call=call)), None, lambda node, epoch: None)
 
     with anyio.fail_after(30):
         assert await lister.others() is None

@@ -41,7 +41,7 @@ def year(maps):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
     return ReferenceChecker(
         state,
-        SharedState(state, None, Notes(), DivergentObjects(), wildcard=False, is_gateway=True),
+        SharedState(state, *[None] * 9, Notes(), DivergentObjects(), False, True),
         nullcontext(),
         lambda: maps,
     )

@@ -155,17 +155,11 @@ def catch_up(made):
     copier.copy.side_effect = lambda blocks, **_: set(blocks)
     plane.state.vdis.schemes[vid_of(1)] = 2, 0, 22, 0
     made.put(0, 1, b"x")
-    recovery, others = plane.recovery, (AsyncMock(), AsyncMock(), plane.executor, plane.clock, MagicMock(), AsyncMock())
+    recovery = plane.recovery
     one = CatchUp(
-        plane.state,
-        recovery.shared,
-        plane.shards,
-        recovery._marker,
-        copier,
-        recovery.missing,
-        recovery._passes,
-        *others,
+        recovery.shared, recovery._marker, copier, recovery.missing, recovery._passes, AsyncMock(), AsyncMock()
     )
+    one._ask, one._spawn = AsyncMock(), MagicMock()
     recovery.shared.replicas.enter()
     one.keep(1, 1, (), 3)
     one._behind[1] = 0b10

@@ -12,18 +12,15 @@ from typing import TypeAlias
 import anyio
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import differences, fingerprints
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
-from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN
 from sheepdog.daemon.recovery.patch import Patch, Run, placed
 from sheepdog.daemon.recovery.shard_writer import PieceWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.versions import SUSPECT, VERSION, VersionReader
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, TransportError
@@ -63,18 +60,11 @@ def require_checked(shards: Shards, key: ShardKey) -> None:
 
 
 @dataclass(eq=False, repr=False)
-class Asker:
+class Asker(Part):
     """Reads shards from single nodes, on behalf of a recovering node."""
 
-    _state: SheepState
-    _peers: PeerPool
-    _executor: Executor
-    _reader: VersionReader
-    _shared: SharedState
-    _pace: Pace
-    _shards: Shards
-
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
 
     def _lossy(self) -> int:

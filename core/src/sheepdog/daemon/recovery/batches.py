@@ -15,38 +15,31 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MIN
 from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.groups import Bitmaps, has
-from sheepdog.daemon.recovery.pace import PIECE_BYTES, Pace
+from sheepdog.daemon.recovery.pace import PIECE_BYTES
 from sheepdog.daemon.recovery.patch_bases import Relative, closest
 from sheepdog.daemon.recovery.peer_queries import (
     SHARDS_MAX,
-    Ask,
     BatchQuery,
     LiveQuery,
     RelativeQuery,
     ReplicasQuery,
     SumsQuery,
 )
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.unchanged import changed_since
-from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.runtime.awaiting import each
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.shards import Done, Shards
+from sheepdog.daemon.storage.shards import Done
 from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.held import held, size_of
@@ -60,19 +53,8 @@ ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it needs a fet
 
 
 @dataclass(eq=False, repr=False)
-class Batches:
+class Batches(Part):
     """Sends and answers batch requests, on a node that has a store."""
-
-    _state: SheepState
-    _shards: Shards
-    _placer: Placer
-    _shared: SharedState
-    _index: StaleIndex
-    _pace: Pace
-    _executor: Executor
-    _batcher: Batcher
-    _ask: Ask
-    _unproven: UnprovenReplicas
 
     @property
     def usable(self) -> bool:

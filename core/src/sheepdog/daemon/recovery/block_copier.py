@@ -10,19 +10,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.coded import blocks_from
 from sheepdog.daemon.recovery.fetch import indexes
-from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.patch import Patch
-from sheepdog.daemon.recovery.peer_queries import Ask, ChangedBlocksQuery
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.peer_queries import ChangedBlocksQuery
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.runtime.awaiting import each
-from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreFull
 from sheepdog.model.node import NodeId
@@ -76,18 +73,12 @@ class _Object:
 
 
 @dataclass(eq=False, repr=False)
-class BlockCopier:
+class BlockCopier(Part):
     """Sends and answers these requests, on a node that has a store.
 
     :param _release: is ``ShardUndo.release``.
     """
 
-    _state: SheepState
-    _placer: Placer
-    _writer: ShardWriter
-    _pace: Pace
-    _executor: Executor
-    _ask: Ask
     _release: Callable[[ShardKey], bool]
 
     async def copy(self, blocks: Mapping[ShardKey, int], *, urgent: bool) -> set[ShardKey]:
@@ -145,7 +136,7 @@ class BlockCopier:
         return written
 
     def _write(self, keys: list[ShardKey], objects: Mapping[int, _Object], urgent: bool) -> list[ShardKey]:
-        store, written = self._writer.shards.store, []
+        store, written = self._shards.store, []
         for key in keys:
             with suppress(ObjectNotFound, *[StoreFull] * urgent):  # the other rounds wait for space
                 reserved = objects[key.oid].may_be_reserved and store.reserved(key)
@@ -161,7 +152,7 @@ class BlockCopier:
 
         :raises RequestError: AGAIN, this node is in another epoch.
         """
-        shards = self._writer.shards
+        shards = self._shards
         if not self._state.serving or query.epoch != self._state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
         locate = self._placer.locator(self._state.ring)

@@ -19,21 +19,17 @@ from functools import partial
 
 import anyio
 
-from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.recovery.block_copier import BlockCopier
 from sheepdog.daemon.recovery.block_record import WHOLE, Changes, add_changes
 from sheepdog.daemon.recovery.change_sources import ChangeSources
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.missing import ROOM_RETRY_S, Missing
 from sheepdog.daemon.recovery.passes import Passes
-from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.state import LAST_ROUND, OUTSIDE, STANDBY
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
@@ -50,27 +46,21 @@ PARALLEL = 2  # fetches of whole replicas
 
 
 @dataclass(eq=False, repr=False)
-class CatchUp:
+class CatchUp(Part):
     """Begins, maintains and ends the ``Standby`` of one node.
 
     :param _ring_of: returns ``None`` if the epoch is unknown, and raises nothing.
     """
 
-    _state: SheepState
-    _shared: SharedState
-    _shards: Shards
     _marker: StaleMarker
     _copier: BlockCopier
     _missing: Missing
     _passes: Passes
     _ring_of: RingOf
-    _ask: Ask
-    _executor: Executor
-    _clock: Clock
-    _spawn: Spawn
     _make_room: Callable[[], Awaitable[bool]]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._standby, self._replicas = self._shared.standby, self._shared.replicas
         self._sources: ChangeSources | None = None
         self._behind: Changes = {}  # the changes that have been asked for, and are not applied yet
@@ -117,7 +107,7 @@ class CatchUp:
                 if not await sources.pull(lambda _: None) or ring is not state.ring or not state.serving:
                     return False
                 self._begin(state.epoch - 1, ring, ring.layout_zones, sources)
-                await self._shared.save(self._executor)
+                await self._shared.save()
             self._follow_soon()
             return self._replicas.follows
 
@@ -282,7 +272,7 @@ class CatchUp:
             assert not self._behind, f"standby shards would serve without the changes of {len(self._behind)} objects"
             await self._executor.run(self._shards.store.sync_stale)
         progress.standby = 0
-        await self._shared.save(self._executor)
+        await self._shared.save()
         self._sources, self._behind, self._lacking = None, {}, []
         self._marker.standby_ended()
         self._replicas.end_standby()

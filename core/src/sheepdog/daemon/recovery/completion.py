@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 import anyio
 
-from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.lister import LIST_RETRY_S
 from sheepdog.daemon.recovery.missing import Missing
@@ -16,9 +15,8 @@ from sheepdog.daemon.recovery.planner import Planner
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.run_state import NOTIFYING, Causes, RunState
 from sheepdog.daemon.recovery.saved_progress import SavedProgress
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import NodeId
 
@@ -26,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class Completion:
+class Completion(Part):
     """Ends the recovery of one node, and tracks which members have ended theirs.
 
     :param _announce: broadcasts that this node has finished the recovery of an epoch.
@@ -34,8 +32,6 @@ class Completion:
     :param _became_clean: is called with each epoch that becomes clean.
     """
 
-    _state: SheepState
-    _shared: SharedState
     _causes: Causes
     _run: RunState
     _saved: SavedProgress
@@ -44,12 +40,12 @@ class Completion:
     _deferral: Deferral
     _marker: StaleMarker
     _purger: Purger
-    _spawn: Spawn
     _announce: Callable[[int], Awaitable[None]]
     _sweep: Callable[[], None]
     _became_clean: Callable[[int], None]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._finished: dict[int, set[NodeId]] = {}  # by epoch
 
     @property

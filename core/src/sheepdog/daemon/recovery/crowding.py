@@ -8,14 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import RingOf
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import StaleIndex
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.model.capacity import headroom
 from sheepdog.model.ids import always_replicated, vid_of
 
@@ -23,18 +18,11 @@ POLL_S = 1.0  # how long a measurement of the disks stays valid
 
 
 @dataclass(eq=False, repr=False)
-class Crowding:
+class Crowding(Part):
     """Tracks how much space the disks of one node have left for recovery."""
 
-    _state: SheepState
-    _shared: SharedState
-    _placer: Placer
-    _writer: ShardWriter
-    _index: StaleIndex
-    _executor: Executor
-    _clock: Clock
-
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._failure = True  # a node or disk has been missing since the last clean epoch
         self._room: dict[str, int] = {}  # free bytes for recovery by path, at the last measurement
         self._taken = 0  # bytes that recovery has claimed since then
@@ -68,7 +56,7 @@ class Crowding:
             )
 
         if self._clock.monotonic() >= self._until or (self._taken and self._taken + size > room() // 2):
-            disks = await self._executor.run(self._writer.shards.store.disks)
+            disks = await self._executor.run(self._shards.store.disks)
             self._room = {
                 disk.path: headroom(disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes)
                 for disk in disks

@@ -10,7 +10,6 @@ from functools import partial
 
 import anyio
 
-from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.interfaces import Awaited
 from sheepdog.daemon.recovery.catch_up import CatchUp
@@ -20,8 +19,7 @@ from sheepdog.daemon.recovery.missing import ROOM_RETRY_S, Missing
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.run_state import Causes, RunState
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.errors import SheepdogError
 from sheepdog.model.plural import plural
 
@@ -31,14 +29,12 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class FetchLoop:
+class FetchLoop(Part):
     """Decides when the listed shards of one node are fetched.
 
     :param _announce: broadcasts that this node is ready for the end of an epoch's layout.
     """
 
-    _state: SheepState
-    _shared: SharedState
     _causes: Causes
     _run: RunState
     _missing: Missing
@@ -47,9 +43,9 @@ class FetchLoop:
     _purger: Purger
     _catch_up: CatchUp
     _announce: Callable[[int], Awaitable[None]]
-    _clock: Clock
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._maintenance_changes = 0
 
     def maintenance_changed(self, nodes: Sequence[Awaited], ended: str) -> None:

@@ -18,9 +18,7 @@ import anyio
 import cbor2
 from anyio.lowlevel import checkpoint
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
-from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.groups import (
     INSIDE,
@@ -34,10 +32,9 @@ from sheepdog.daemon.recovery.groups import (
     vid_of_group,
 )
 from sheepdog.daemon.recovery.notes import Progress
-from sheepdog.daemon.recovery.peer_queries import Ask, ObjectsQuery
-from sheepdog.daemon.recovery.versions import VERSION, StaleIndex
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.recovery.peer_queries import ObjectsQuery
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.versions import VERSION
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, vid_of
@@ -99,23 +96,17 @@ class Survey(NamedTuple):
 
 
 @dataclass(eq=False, repr=False)
-class Lister:
+class Lister(Part):
     """Lists the objects of the other members in the current epoch.
 
     :param _met: ``met(node, epoch)`` is called when a member has answered under that epoch.
-    :param _wanted: returns the index of the standby shard that this node is to have of an object.
     """
 
-    _state: SheepState
-    _peers: PeerPool
-    _placer: Placer
     _finder: Finder
-    _executor: Executor
     _met: Callable[[NodeId, int], None]
-    _ask: Ask
-    _wanted: Callable[[int], int | None]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._absences = 0  # how often this node has ceased to be a member
         self._asked_after = -1  # that count when all members last reported their clean epochs
         self._state.observe(self._state_changed)
@@ -124,9 +115,7 @@ class Lister:
         if self._state.status is not ClusterStatus.OK:
             self._absences += 1
 
-    async def survey(
-        self, others: Listed, store: ObjectStore, stale: StaleIndex, unwanted: Callable[[int], bool]
-    ) -> Survey | None:
+    async def survey(self, others: Listed, unwanted: Callable[[int], bool]) -> Survey | None:
         """Compares the objects of the other members with the local ones; ``None`` if the epoch has ended.
 
         :param unwanted: returns true for an object that must not be recovered.
@@ -140,7 +129,7 @@ class Lister:
         elif epoch != self._state.epoch:
             return None
         else:
-            here, mine = await self._executor.run(lambda: (set(store.keys()), stale.oids()))
+            here, mine = await self._executor.run(lambda: (set(self._shards.store.keys()), self._index.oids()))
             wanted = await self.together(others, mine, (key.oid for key in here))
             stored = chain(mine, (key.oid for key in here))
         return Survey(
@@ -330,7 +319,7 @@ class Lister:
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
-            indexes = (locate(oid), self._wanted(oid) if has_layout else None)
+            indexes = (locate(oid), self._shared.standby.wanted(oid) if has_layout else None)
             keys = [key for index in indexes if index is not None and (key := ShardKey(oid, index)) not in here]
             if not keys or unwanted(oid):
                 continue

@@ -14,27 +14,21 @@ from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.bad_blocks import WITH_BAD_BLOCKS
 from sheepdog.daemon.recovery.decide.answers import LIVE, Found
 from sheepdog.daemon.recovery.differences import content_of
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
-from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN
 from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Salvage
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.standby_shards import StandbyShards
-from sheepdog.daemon.recovery.versions import StaleIndex
-from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.held import digest
@@ -53,29 +47,20 @@ Fetched: TypeAlias = Callable[[int], None]
 
 
 @dataclass(eq=False, repr=False)
-class Missing:
+class Missing(Part):
     """The shards that this node lacks.
 
     :param _all_tried: is called when nothing is left to be recovered.
     """
 
-    _shared: SharedState
-    _writer: ShardWriter
     _references: ReferenceChecker
     _finder: Finder
     _salvage: Salvage
     _standby_shards: StandbyShards
-    _index: StaleIndex
-    _state: SheepState
-    _placer: Placer
-    _peers: PeerPool
-    _executor: Executor
-    _batcher: Batcher
-    _spawn: Callable[..., None]
-    _pace: Pace
     _all_tried: Callable[[], None]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.todo: dict[ShardKey, None] = {}
         """The shards that are still to be recovered."""
         self.misplaced: set[ShardKey] = set()
@@ -187,7 +172,7 @@ class Missing:
                     self._finder.rest()
 
     async def _fetch(self, key: ShardKey) -> int:
-        store = self._writer.shards.store
+        store = self._shards.store
         if key in self.misplaced:
             # In the shard's queue, so that no write from before the change of disks still goes to the old place.
             self.misplaced.discard(key)
@@ -254,7 +239,7 @@ class Missing:
         return await self._writer.store(key, patch)
 
     def _receive(self, key: ShardKey, size: int, reserved: bool) -> Incoming:
-        return self._writer.shards.store.receive(key, size, sparse=self._state.sparse(key.oid, reserve=reserved))
+        return self._shards.store.receive(key, size, sparse=self._state.sparse(key.oid, reserve=reserved))
 
     def _refusal(self, key: ShardKey, generation: int) -> int:
         """Why a fetched shard must not be stored, or 0.
@@ -284,7 +269,7 @@ class Missing:
 
     async def _revive(self, key: ShardKey, placement: Placement, newest: int) -> bool:
         """Makes the stale version of epoch ``newest`` live again, if it equals a current replica."""
-        generation, store = self._shared.generation, self._writer.shards.store
+        generation, store = self._shared.generation, self._shards.store
         for node in placement.others:
             theirs = await self._finder.digest(node, key.oid) if await self._is_current(node, key, placement) else None
             if theirs is None:

@@ -14,7 +14,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery.batches import Batches
 from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.errors import SheepdogError
 
@@ -24,17 +24,17 @@ AT_ONCE = 1024  # shards that are tried in batches before the rest of them is fe
 
 
 @dataclass(eq=False, repr=False)
-class Passes:
+class Passes(Part):
     """Runs the passes of one node over its list of missing shards."""
 
     _missing: Missing
     _batches: Batches
     _marker: StaleMarker
     _crowding: Crowding
-    _pace: Pace
     _parallel: int
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.paused = False
         """The last pass has left shards out because a disk is nearly full."""
         self.batched: Set[ShardKey] = frozenset()

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import fingerprints
@@ -24,7 +23,7 @@ from sheepdog.daemon.recovery.differences import runs_of
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.patch_bases import RELATIVE, Relative, for_relative
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.errors import SheepdogError
 from sheepdog.wire.without_zeros import Held, pack
@@ -38,13 +37,11 @@ class _SourceMoved(Exception):
 
 
 @dataclass(eq=False, repr=False)
-class Patcher:
+class Patcher(Part):
     """Computes the patches for the objects of which this node is the primary."""
 
     _finder: Finder
-    _shared: SharedState
     _references: ReferenceChecker
-    _executor: Executor
     _batches: Batches
 
     async def plan(self, oid: int, placement: Placement, there: Mapping[int, Answer]) -> Patches | None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.crowding import Crowding
@@ -15,26 +13,20 @@ from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.lister import Lister
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.run_state import RECOVERING, Cause, Causes, RunState
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.versions import StaleIndex
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.plural import plural
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class Planner:
+class Planner(Part):
     """Decides which shards the recovery of one node has to fetch or move."""
 
-    _state: SheepState
-    _shared: SharedState
     _causes: Causes
     _run: RunState
     _marker: StaleMarker
@@ -42,17 +34,13 @@ class Planner:
     _lister: Lister
     _missing: Missing
     _references: ReferenceChecker
-    _index: StaleIndex
     _crowding: Crowding
     _deferral: Deferral
     _passes: Passes
-    _pace: Pace
     _ring_of: RingOf
-    _store: Callable[[], LocalStore]
-    _executor: Executor
-    _clock: Clock
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._placed_at = 0  # ``Causes.doubts`` when no shard was on the wrong disk
         self._relocated: set[ShardKey] = set()  # the misplaced shards that this recovery has listed
         self._cramped: list[int] = []  # objects with shards here, for which the ring has too few zones to read them
@@ -89,7 +77,7 @@ class Planner:
         shared.progress.learn(clean_epoch_of)
         # ``Missing`` checks each shard again, so objects may be created or removed while the list is made.
         survey = await self._lister.survey(
-            others, self._store(), self._index, lambda oid: shared.removed_here(oid) or self._references.heirless(oid)
+            others, lambda oid: shared.removed_here(oid) or self._references.heirless(oid)
         )
         if survey is None:
             return causes.replaced()
@@ -120,7 +108,7 @@ class Planner:
         doubts = self._causes.doubts
         if self._placed_at == doubts and not self._state.ring.classes:
             return set()
-        found = await self._executor.run(lambda: set(self._store().misplaced()))
+        found = await self._executor.run(lambda: set(self._shards.store.misplaced()))
         self._placed_at = 0 if found else doubts
         return found
 
@@ -132,7 +120,7 @@ class Planner:
         self.stranded = set()
         if not self._shared.has_disks or not self._state.ring.classes:
             return False
-        self.stranded = await self._executor.run(lambda: set(self._store().misplaced()))
+        self.stranded = await self._executor.run(lambda: set(self._shards.store.misplaced()))
         new = set() if self._state.conversion_postponed else self.stranded - self._relocated
         self._relocated |= new
         self._missing.misplaced |= new

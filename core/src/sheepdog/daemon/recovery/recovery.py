@@ -25,7 +25,7 @@ from functools import partial
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.interfaces import Objects, PeerCaller, RecoveryStatus
+from sheepdog.daemon.interfaces import Objects, RecoveryStatus
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
@@ -46,15 +46,7 @@ from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.passes import Passes
 from sheepdog.daemon.recovery.patching import Patcher
-from sheepdog.daemon.recovery.peer_queries import (
-    AllowanceQuery,
-    Ask,
-    BadBlocksQuery,
-    BlocksQuery,
-    ChangedBlocksQuery,
-    ChangesQuery,
-    RecordQuery,
-)
+from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.planner import Planner
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
@@ -65,19 +57,15 @@ from sheepdog.daemon.recovery.runner import Runner
 from sheepdog.daemon.recovery.salvage import Salvage
 from sheepdog.daemon.recovery.saved_progress import SavedProgress
 from sheepdog.daemon.recovery.serve import VersionServer
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.standby_shards import StandbyShards
 from sheepdog.daemon.recovery.state import ABSENT, SERVING
 from sheepdog.daemon.recovery.sweep import Sweeper
-from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import OK, SheepState
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
@@ -125,94 +113,64 @@ class Recovery:
         is_gateway: bool = False,
         logs: Logs = tuple,
     ) -> None:
-        """Builds the parts of recovery.
+        """Builds the parts of recovery. ``SharedState`` explains the other parameters.
 
         :param gateway: returns the gateway, which is constructed later because it needs this object.
         :param ring_of: finds the ring of an earlier epoch.
         :param announce: broadcasts that this node has finished the recovery of an epoch.
         :param requests: returns the number of requests from clients and other nodes so far.
-        :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
         :param delay_s: the grace period of a member that leaves.
-        :param is_gateway: the node never has disks, and ``shards`` has an absent store.
         :param logs: as for ``ChangeRecord``.
         """
-        self._state = state
-        self._shards = shards
-        self._placer = placer
-        self._spawn = spawn
+        self._state, self._placer, self._spawn = state, placer, spawn
         self._causes, self._run = causes, run = Causes(), RunState()
-        self.shared = shared = SharedState(state, shards, notes, divergent, wildcard=wildcard, is_gateway=is_gateway)
-        parallel = PARALLEL_PER_DISK * max(1, disks)
-
-        # The parts that read, find and store single shards.
-        self._writer = writer = ShardWriter(state, shards, batcher)
-        self.stale = index = StaleIndex(self._store)
-        """The stale versions on this node."""
-        reader = VersionReader(self._store, index)
-        unproven = UnprovenReplicas(shards, placer, shared.divergent)
-        answers = VersionServer(state, shards, reader, shared, lambda: self.pace.busy_here(), self._release, unproven)
+        parallel, own_ring = PARALLEL_PER_DISK * max(1, disks), partial(_ring_or_none, ring_of)
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
-        self.finder = finder = Finder(
-            state, peers, executor, reader, shared, pace, shards, ring_of,
-            lambda oid: gateway().striped.undo.missed(oid),
+        self.shared = shared = SharedState(
+            state, shards, placer, peers, executor, batcher, clock, spawn, ask, pace, notes, divergent, wildcard,
+            is_gateway,
         )  # fmt: skip
-        self._references = references = ReferenceChecker(state, shared, batcher, gateway)
-        self._salvage = salvage = Salvage(state, shared, shards, index, reader, finder, references, executor, ask)
 
         def release(key: ShardKey) -> bool:
             return gateway().striped.undo.release(key)
 
-        standby_shards = StandbyShards(shared, finder, writer, executor, release)
-        self.missing = missing = Missing(
-            shared, writer, references, finder, salvage, standby_shards, index, state, placer, peers, executor, batcher,
-            spawn, pace, causes.wake,
-        )  # fmt: skip
-        self._lister = lister = Lister(
-            state, peers, placer, finder, executor, lambda *who: gateway().primary.former.met(*who), ask,
-            shared.standby.wanted,
-        )  # fmt: skip
-        self._record = ChangeRecord(state, shards, shared, logs)
-        self.batches = batches = Batches(state, shards, placer, shared, index, pace, executor, batcher, ask, unproven)
-        purger = Purger(state, shards, placer, executor, index, finder, shared, references, batches)
-        self._marker = StaleMarker(state, shared, shards, placer, executor, index, finder.ring, writer.in_queues)
-        self.resyncer = None if is_gateway else Resyncer(
-            missing, shared, writer, references, finder, state, placer, shards, executor, batcher, spawn, pace,
-            Patcher(finder, shared, references, executor, batches), salvage, inspect_all, unproven,
-        )  # fmt: skip
-        self.sweeper = Sweeper(self.whole, references, finder, lister, state, placer, shards, executor, batcher, spawn)
+        # The parts that read, find and store single shards.
+        answers: VersionServer = VersionServer(shared)
+        self.batches = batches = Batches(shared)
+        self.finder = finder = Finder(shared, ring_of, lambda oid: gateway().striped.undo.missed(oid))
+        self._references = references = ReferenceChecker(state, shared, batcher, gateway)
+        self._salvage = salvage = Salvage(shared, finder, references)
+        standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)
+        self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake)
+        patcher = Patcher(shared, finder, references, batches)
+        resyncer = Resyncer(shared, missing, references, finder, patcher, salvage, inspect_all)
+        self.resyncer = None if is_gateway else resyncer
 
         # The phases of a recovery.
-        marker, crowding = self._marker, Crowding(state, shared, placer, writer, index, executor, clock)
-        self._deferral = deferral = Deferral(state, placer, index, executor, clock, delay_s)
-        self.is_in_maintenance = deferral.is_in_maintenance
-        self._passes = passes = Passes(missing, self.batches, marker, crowding, pace, parallel)
-        own_ring = partial(_ring_or_none, ring_of)
-        self._copier = copier = BlockCopier(state, placer, writer, pace, executor, ask, release)
-        self._catch_up = catch_up = CatchUp(
-            state, shared, shards, marker, copier, missing, passes, own_ring, ask, executor, clock, spawn,
-            purger.make_room,
-        )  # fmt: skip
-        self._returning = returning = Returning(state, shared, marker, catch_up, writer, executor, own_ring, ask)
-        self._saved = saved = SavedProgress(
-            state, shared, returning, marker, index, self._disks, executor, spawn, unproven
-        )
+        self._record = ChangeRecord(state, shards, shared, logs)
+        self._marker = marker = StaleMarker(shared, finder.ring)
+        self._lister = lister = Lister(shared, finder, lambda *who: gateway().primary.former.met(*who))
+        self.sweeper = Sweeper(shared, self.whole, references, finder, lister)
+        purger, crowding = Purger(shared, finder, references, batches), Crowding(shared)
+        self._deferral = deferral = Deferral(shared, delay_s)
+        self._passes = passes = Passes(shared, missing, batches, marker, crowding, parallel)
+        self._catch_up = catch_up = CatchUp(shared, marker, self._copier, missing, passes, own_ring, purger.make_room)
+        self._returning = returning = Returning(shared, marker, catch_up, own_ring)
+        self._saved = saved = SavedProgress(shared, returning, marker)
         self._planner = planner = Planner(
-            state, shared, causes, run, marker, catch_up, lister, missing, references, index, crowding, deferral,
-            passes, pace, finder.ring, self._store, executor, clock,
-        )  # fmt: skip
-        self._fetch_loop = fetch_loop = FetchLoop(
-            state, shared, causes, run, missing, passes, deferral, purger, catch_up, announce, clock
+            shared, causes, run, marker, catch_up, lister, missing, references, crowding, deferral, passes, finder.ring
         )
+        self._fetch_loop = loop = FetchLoop(shared, causes, run, missing, passes, deferral, purger, catch_up, announce)
         self._completion = completion = Completion(
-            state, shared, causes, run, saved, planner, missing, deferral, marker, purger, spawn, announce,
-            self.volume_deleted, lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
+            shared, causes, run, saved, planner, missing, deferral, marker, purger, announce, self.volume_deleted,
+            lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
         )  # fmt: skip
-        self._runner = Runner(causes, run, planner, fetch_loop, completion, missing, writer)
+        self._runner = Runner(shared, causes, run, planner, loop, completion, missing)
 
         # The operations of ``objects.missing.Recovery`` and ``interfaces.Recovery`` that one part performs alone.
         # They are bound here, so that the data path pays for no forwarding call.
-        self.serve, self.point, self.patch = answers.serve, answers.point, writer.patch
+        self.serve, self.point, self.patch = answers.serve, answers.point, shared.writer.patch
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.read_remote, self.request_resync = missing.read_remote, missing.request_resync
         self.needs_resync, self.is_layout_intact = shared.needs_resync, shared.is_layout_intact
@@ -220,25 +178,13 @@ class Recovery:
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
         self.disks_given_up = saved.disks_given_up
-        self.maintenance_changed, self.completed = fetch_loop.maintenance_changed, completion.completed
-        self.run = self._runner.run
+        self.maintenance_changed, self.completed = loop.maintenance_changed, completion.completed
+        self.run, self.stale, self.is_in_maintenance = self._runner.run, shared.index, deferral.is_in_maintenance
 
-    def make_staging(
-        self, scheme_of: SchemeOf, objects: Callable[[], Objects], peers: PeerCaller, executor: Executor
-    ) -> Staging | None:
+    def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects]) -> Staging | None:
         """Returns what stages shards here. A gateway has none."""
-        if self.shared.is_gateway:
-            return None
-        return Staging(
-            self._state, self._placer, scheme_of, self._writer, self.shared.staged, objects, peers, executor, self.pace,
-            self._spawn, lambda: self.shared.generation if self.whole() else None,
-        )  # fmt: skip
-
-    def _store(self) -> LocalStore:
-        return self._shards.store
-
-    def _disks(self) -> list[str]:
-        return [] if self.shared.is_gateway else list(self._store().weights())
+        staging = Staging(self.shared, scheme_of, objects, lambda: self.shared.generation if self.whole() else None)
+        return None if self.shared.is_gateway else staging
 
     # ---- for the control plane
 
@@ -439,16 +385,18 @@ class Recovery:
 
     async def answer(self, question: Fields) -> Fields:
         """See ``interfaces.Recovery``."""
-        query = peer_queries.unpack(question)
-        if isinstance(query, AllowanceQuery):
-            return self._allowance.answer()
-        if isinstance(query, BadBlocksQuery | BlocksQuery):
-            return await self._salvage.answer(query)
-        if isinstance(query, ChangedBlocksQuery):
-            return await self._copier.answer(query)
-        if isinstance(query, ChangesQuery):
-            return self._record.answer_blocks(query)
-        return self._record.answer(query) if isinstance(query, RecordQuery) else await self.batches.answer(query)
+        match query := peer_queries.unpack(question):
+            case peer_queries.AllowanceQuery():
+                return self._allowance.answer()
+            case peer_queries.BadBlocksQuery() | peer_queries.BlocksQuery():
+                return await self._salvage.answer(query)
+            case peer_queries.ChangedBlocksQuery():
+                return await self._copier.answer(query)
+            case peer_queries.ChangesQuery():
+                return self._record.answer_blocks(query)
+            case peer_queries.RecordQuery():
+                return self._record.answer(query)
+        return await self.batches.answer(query)
 
     def tick(self) -> None:
         """Called from a timer."""
@@ -465,11 +413,6 @@ class Recovery:
         placement = self._placer.placement(oid)
         key = ShardKey(oid, REPLICA if placement.identical else placement.index)
         return key in self.missing.todo or self.missing.under_way(key)
-
-    def _release(self, key: ShardKey, done: Callable[[int], None]) -> None:
-        """Marks a standby shard stale."""
-        work = partial(self.stale.retire, key, self.shared.notes.progress.standby)
-        self._writer.shards.run_each([key], lambda keys: keys and work(), lambda result, _: done(result))
 
     # ---- removals
 

@@ -49,13 +49,6 @@ class ReferenceChecker:
         vid = vid_of(oid)
         return self.deleted(vid) and not self._state.vdis.may_live_on(vid)
 
-    def heirs(self, vid: int) -> list[int]:
-        """The existing volumes that may reference data objects of ``vid``: itself, and then its descendants.
-
-        A volume whose line of descent is incomplete counts as a descendant.
-        """
-        return list(self._state.vdis.living(vid))
-
     async def again(self, oid: int, version: int) -> bool:
         """Whether a found version may be live again: the object was not removed since, and a volume may use it.
 

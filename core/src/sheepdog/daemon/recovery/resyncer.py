@@ -20,10 +20,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias, TypeVar
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.missing import part_of
-from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of
 from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.recovery.asking import require_checked
@@ -33,18 +32,12 @@ from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.patch import Patch
 from sheepdog.daemon.recovery.patching import Patcher
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.salvage import Repair, Salvage
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.unproven import UnprovenReplicas
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.runtime.awaiting import each, result_of
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
@@ -65,30 +58,21 @@ TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives on
 
 
 @dataclass(eq=False, repr=False)
-class Resyncer:
+class Resyncer(Part):
     """Resyncs and rebuilds the objects of which this node is the primary.
 
     :param _inspect_all: verifies the replicas of an object against their checksums.
     """
 
     _missing: Missing
-    _shared: SharedState
-    _writer: ShardWriter
     _references: ReferenceChecker
     _finder: Finder
-    _state: SheepState
-    _placer: Placer
-    _shards: Shards
-    _executor: Executor
-    _batcher: Batcher
-    _spawn: Callable[..., None]
-    _pace: Pace
     patcher: Patcher
     _salvage: Salvage
     _inspect_all: InspectAll
-    _unproven: UnprovenReplicas
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
 

@@ -8,17 +8,13 @@ from dataclasses import dataclass
 
 import anyio
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.fetch import RingOf
-from sheepdog.daemon.recovery.peer_queries import Ask
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.state import EMPTIED, RETURNING
 from sheepdog.daemon.recovery.unchanged import changed_in_absence
-from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import Node
@@ -29,22 +25,18 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class Returning:
+class Returning(Part):
     """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``.
 
     :param _ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
     """
 
-    _state: SheepState
-    _shared: SharedState
     _marker: StaleMarker
     _catch_up: CatchUp
-    _writer: ShardWriter
-    _executor: Executor
     _ring_of: RingOf
-    _ask: Ask
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.lossy_before: int | None = None
         """``Progress.lossy`` before a whole disk was given up in this absence, which does not affect the others."""
 
@@ -58,7 +50,7 @@ class Returning:
             return  # the volume table is needed to tell what belonged here, and it comes with the join
         state, shared, missed = self._state, self._shared, None
         # A node that does not flush its writes may have lost any of them.
-        is_sound = not shared.is_gateway and state.thin and self._writer.shards.durable and not had_standby
+        is_sound = not shared.is_gateway and state.thin and self._shards.durable and not had_standby
         if is_sound and shared.replicas.now is not EMPTIED:
             lossy = shared.notes.progress.lossy if self.lossy_before is None else self.lossy_before
             missed = await changed_in_absence(

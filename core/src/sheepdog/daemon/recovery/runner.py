@@ -14,7 +14,7 @@ from sheepdog.daemon.recovery.fetch_loop import FetchLoop
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.planner import Planner
 from sheepdog.daemon.recovery.run_state import RECOVERING, Causes, RunState
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.errors import SheepdogError, StoreDeviceError
 
@@ -24,7 +24,7 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class Runner:
+class Runner(Part):
     """Runs the recoveries of one node, one at a time."""
 
     _causes: Causes
@@ -33,7 +33,6 @@ class Runner:
     _fetch_loop: FetchLoop
     _completion: Completion
     _missing: Missing
-    _writer: ShardWriter
 
     async def run(self) -> None:
         """Recovers whenever there is a cause, until cancelled."""

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
@@ -25,14 +24,11 @@ from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Che
 from sheepdog.daemon.recovery.differences import runs_of
 from sheepdog.daemon.recovery.fetch import Finder, indexes
 from sheepdog.daemon.recovery.patch import Patch, placed
-from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, Ask, BadBlocksQuery, BlocksQuery
+from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.runtime.awaiting import each
-from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
-from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
@@ -70,21 +66,14 @@ class Repair(NamedTuple):
 
 
 @dataclass(eq=False, repr=False)
-class Salvage:
+class Salvage(Part):
     """Asks for and serves the blocks of damaged shards, on a node that has a store.
 
     The methods that ask raise ``TransportError`` if a node does not answer, and OLD_NODE_VER in a new epoch.
     """
 
-    _state: SheepState
-    _shared: SharedState
-    _shards: Shards
-    _index: StaleIndex
-    _reader: VersionReader
     _finder: Finder
     _references: ReferenceChecker
-    _executor: Executor
-    _ask: Ask
 
     def _is_usable(self, placement: Placement) -> bool:
         by_block = placement.scheme.field_polynomial and not placement.shard_bytes & INSIDE

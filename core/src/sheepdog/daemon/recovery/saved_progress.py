@@ -3,41 +3,27 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from sheepdog.contracts.services import Executor
-from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.recovery.notes import Progress
 from sheepdog.daemon.recovery.returning import Returning
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.state import ABSENT, RETURNING
-from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import StaleIndex
-from sheepdog.daemon.state import SheepState
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class SavedProgress:
-    """Loads, resets and saves the ``Progress`` of one node.
+class SavedProgress(Part):
+    """Loads, resets and saves the ``Progress`` of one node."""
 
-    :param _disks: returns the directories that store objects now.
-    """
-
-    _state: SheepState
-    _shared: SharedState
     _returning: Returning
     _marker: StaleMarker
-    _index: StaleIndex
-    _disks: Callable[[], list[str]]
-    _executor: Executor
-    _spawn: Spawn
-    _unproven: UnprovenReplicas
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.started = False
         """``start`` or ``reset`` has run."""
 
@@ -82,16 +68,16 @@ class SavedProgress:
 
     def save_soon(self) -> None:
         """Saves the progress in the background."""
-        self._spawn(self._shared.save, self._executor)
+        self._spawn(self._shared.save)
 
     def record_disks(self, drained: str = "") -> None:
         """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch.
 
         :param drained: a disk that had no shard when it was removed.
         """
-        if self._state.lacks_disks:
+        if not self._shared.has_disks:
             return
-        progress, disks = self._shared.progress, self._disks()
+        progress, disks = self._shared.progress, list(self._shards.store.weights())
         gone = sorted(set(progress.disks).difference(disks, [drained]))
         if gone:
             logger.warning("disks that were in use are missing: %s", ", ".join(gone))

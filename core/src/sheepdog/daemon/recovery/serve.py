@@ -15,11 +15,8 @@ from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.decide.answers import LIVE
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import SUSPECT, VERSION, VersionReader
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.versions import SUSPECT, VERSION
 from sheepdog.errors import ObjectNotFound, SheepdogError
 from sheepdog.toolkit.net.file_ranges import FileRange
 from sheepdog.wire.buffers import new_buffer
@@ -35,22 +32,11 @@ Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on s
 
 
 @dataclass(eq=False, repr=False)
-class VersionServer:
-    """Answers from the store and the recovery state of one node.
-
-    :param _busy: returns whether clients are active on this node.
-    :param _release: marks a standby replica stale, and calls back with the result.
-    """
-
-    _state: SheepState
-    _shards: Shards
-    _reader: VersionReader
-    _shared: SharedState
-    _busy: Callable[[], bool]
-    _release: Callable[[ShardKey, Callable[[int], None]], None]
-    _unproven: UnprovenReplicas
+class VersionServer(Part):
+    """Answers from the store and the recovery state of one node."""
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self.served = 0
         """The number of requests from recovering nodes so far."""
 
@@ -66,21 +52,22 @@ class VersionServer:
         if key.index == REPLICA and key.oid in self._unproven and request.data_length and request.tgt_epoch < LIVE:
             answer = partial(_as_stale, answer, self._state.epoch)
         if key in self._shared.standby:
-            self._release(
-                key, lambda result: answer(result, None, b"") if result else self._serve(key, request, answer)
-            )
+            retire = partial(self._index.retire, key, self._shared.notes.progress.standby)
+
+            def retired(result: int, _: object) -> None:
+                answer(result, None, b"") if result else self._serve(key, request, answer)
+
+            self._shards.run_each([key], lambda keys: keys and retire(), retired)
         else:
             self._serve(key, request, answer)
 
     def _serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch
         offset, length = request.offset, request.data_length
-        if request.flags & BLOCK_HASHES and key.index != REPLICA:
-            self._serve_fingerprints(key, epoch, offset, length, answer)
-        elif request.flags & BLOCK_HASHES:
-            self._serve_hashes(key, epoch, length, not request.flags & AS_STORED, answer)
-        elif request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN:
-            self._serve_held(key, epoch, offset, length, answer)
+        if request.flags & BLOCK_HASHES and key.index != REPLICA and not fingerprints.AVAILABLE:
+            self._serve_read(key, epoch, 0, 0, answer)
+        elif request.flags & BLOCK_HASHES or (request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN):
+            self._serve_encoded(key, partial(self._encode, key, epoch, offset, length, request.flags), length, answer)
         elif request.flags & ASKER_COMPARES:
             self._serve_unread(key, epoch, offset, length, answer)
         else:
@@ -136,35 +123,24 @@ class VersionServer:
         else:
             shards.submit(lambda: described(*reader.read(key, epoch, view, offset)), done)
 
-    def _serve_held(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
-        def work() -> tuple[bytes | None, int, bool]:
-            found, version = self._reader.read_held(key, epoch, offset, length)
+    def _encode(
+        self, key: ShardKey, epoch: int, offset: int, length: int, flags: int
+    ) -> tuple[bytes | None, int, bool]:
+        """The body that the flags ask for, its version, and whether it is verified. Reads the disk."""
+        reader, verified = self._reader, not flags & AS_STORED
+        if not flags & BLOCK_HASHES:
+            found, version = reader.read_held(key, epoch, offset, length)
             if found is None:
                 return None, version, False
-            return pack(found), version, self._reader.vouched(key, version, offset, found.rest - offset)
-
-        self._serve_encoded(key, work, length, answer)
-
-    def _serve_hashes(self, key: ShardKey, epoch: int, length: int, verified: bool, answer: Answer) -> None:
-        reader = self._reader
-
-        def work() -> tuple[bytes | None, int, bool]:
-            body, version = reader.read_hashes(key, epoch, verified=verified)
-            return body, version, verified and body is not None and reader.vouched(key, version, 0, SIZE_BYTES_MAX)
-
-        self._serve_encoded(key, work, length, answer)
-
-    def _serve_fingerprints(self, key: ShardKey, epoch: int, field: int, length: int, answer: Answer) -> None:
-        reader, printer = self._reader, Fingerprinter(key.oid, self._state.ctime, field)
-        if fingerprints.AVAILABLE:
-            self._serve_encoded(key, lambda: (*reader.read_fingerprints(key, epoch, printer), True), length, answer)
-        else:
-            self._serve_read(key, epoch, 0, 0, answer)
+            return pack(found), version, reader.vouched(key, version, offset, found.rest - offset)
+        if key.index != REPLICA:  # the offset names the field
+            return *reader.read_fingerprints(key, epoch, Fingerprinter(key.oid, self._state.ctime, offset)), True
+        body, version = reader.read_hashes(key, epoch, verified=verified)
+        return body, version, verified and body is not None and reader.vouched(key, version, 0, SIZE_BYTES_MAX)
 
     def _serve_encoded(
         self, key: ShardKey, work: Callable[[], tuple[bytes | None, int, bool]], length: int, answer: Answer
     ) -> None:
-        """:param work: returns the body that the request's flag asks for, the version, and whether it is verified."""
         shards, reader = self._shards, self._reader
 
         def prepare() -> tuple[bytes | None, int, bool, bool]:
@@ -194,7 +170,7 @@ class VersionServer:
     ) -> bytes:
         lossy, removed = self._shared.progress.lossy, self._shared.removed_in(key.oid)
         doubted = SUSPECT if suspect else not vouched
-        return VERSION.pack(version, lossy, removed, doubted, self._busy(), reserved, as_asked)
+        return VERSION.pack(version, lossy, removed, doubted, self._pace.busy_here(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """Answers RECOVERY_POINT with the last clean epochs. Returns the result, the variant and the body."""

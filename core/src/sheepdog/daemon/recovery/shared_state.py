@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 
 import anyio
 
-from sheepdog.contracts.services import Executor
+from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.objects.divergent import DivergentObjects
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.notes import Notes, Progress
+from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.peer_queries import Ask
+from sheepdog.daemon.recovery.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.recovery.state import Replicas
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
+from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
+from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ConfigError
@@ -33,33 +43,42 @@ class StagedShards:
         return any(key in keys for keys in self.by_move.values())
 
 
+@dataclass(eq=False, repr=False)
 class SharedState:
-    """The shared state of one node's recovery, for the current epoch and the earlier ones."""
+    """What all parts of one node's recovery use, and their state for the current epoch and the earlier ones.
 
-    def __init__(
-        self,
-        state: SheepState,
-        shards: Shards,
-        notes: Notes,
-        divergent: DivergentObjects,
-        *,
-        wildcard: bool,
-        is_gateway: bool,
-    ) -> None:
-        """:param wildcard: accepts the newest version on any member, even if it is doubtful."""
-        self.is_gateway = is_gateway
-        self._state = state
-        self.notes = notes
+    :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
+    :param is_gateway: the node never has disks, and ``shards`` has an absent store.
+    """
+
+    state: SheepState
+    shards: Shards
+    placer: Placer
+    peers: PeerPool
+    executor: Executor
+    batcher: Batcher
+    clock: Clock
+    spawn: Spawn
+    ask: Ask
+    pace: Pace
+    notes: Notes
+    divergent: DivergentObjects
+    wildcard: bool
+    is_gateway: bool
+
+    def __post_init__(self) -> None:
+        self.index = StaleIndex(lambda: self.shards.store)
+        self.reader = VersionReader(lambda: self.shards.store, self.index)
+        self.writer = ShardWriter(self.state, self.shards, self.batcher)
+        self.unproven = UnprovenReplicas(self.shards, self.placer, self.divergent)
         self.progress = Progress()  # becomes ``notes.progress`` once that is known to belong to this cluster
-        self.wildcard = wildcard
         self.removed_nodes = frozenset[str]()
         """The addresses of the nodes that the operator has removed. Recovery does not wait for their shards."""
         self.generation = 0
         """Grows whenever a shard that is being fetched may no longer belong here."""
-        self.divergent = divergent
         self.staged = StagedShards()
-        self.standby = Standby(state)
-        self.replicas = Replicas(state, shards, self.standby)
+        self.standby = Standby(self.state)
+        self.replicas = Replicas(self.state, self.shards, self.standby)
         self._resynced: set[int] = set()  # objects that were resynced in ``_resynced_epoch``
         self._resynced_epoch = 0
         self._intact_epoch = 0
@@ -67,7 +86,7 @@ class SharedState:
     @property
     def has_disks(self) -> bool:
         """False on a gateway, and while a storage node lacks its disks."""
-        return not (self.is_gateway or self._state.lacks_disks)
+        return not (self.is_gateway or self.state.lacks_disks)
 
     def takes(self, key: ShardKey) -> bool:
         """Whether a shard that is fetched now is put on standby."""
@@ -75,21 +94,21 @@ class SharedState:
 
     def recovery_begins(self, before: Ring, *, is_new_epoch: bool) -> None:
         """:param is_new_epoch: nothing but a change of the members is the cause."""
-        epoch = self._state.epoch
+        epoch = self.state.epoch
         self.generation += 1
         complete = self._intact_epoch if before.vacancies.layout else self.progress.clean_epoch
-        self._intact_epoch = epoch if is_new_epoch and self._state.ring.layout_zones and complete == epoch - 1 else 0
+        self._intact_epoch = epoch if is_new_epoch and self.state.ring.layout_zones and complete == epoch - 1 else 0
 
     def is_layout_intact(self) -> bool:
         """See ``objects.missing.Recovery``."""
-        return self._intact_epoch == self._state.epoch
+        return self._intact_epoch == self.state.epoch
 
-    async def save(self, executor: Executor) -> None:
+    async def save(self) -> None:
         """Makes the progress durable, and retries for as long as the disk refuses it."""
         failure = ""
         while True:
             try:
-                return await executor.run(self.notes.save)
+                return await self.executor.run(self.notes.save)
             except ConfigError as error:
                 if str(error) != failure:
                     logger.error("%s; recovery waits until it can", error)
@@ -102,18 +121,32 @@ class SharedState:
 
     def removed_here(self, oid: int) -> bool:
         """Whether the object was removed from this node in the current epoch."""
-        return self.removed_in(oid) >= self._state.epoch
+        return self.removed_in(oid) >= self.state.epoch
 
     def resynced(self, oid: int) -> None:
         """Records that all nodes of the object have their shards in the current epoch."""
-        if self._resynced_epoch != self._state.epoch:
-            self._resynced_epoch = self._state.epoch
+        if self._resynced_epoch != self.state.epoch:
+            self._resynced_epoch = self.state.epoch
             self._resynced = set()
         self._resynced.add(oid)
 
     def needs_resync(self, oid: int) -> bool:
         """Whether shards of the object may be missing or divergent, so that a write must resync it first."""
-        epoch = self._state.epoch
+        epoch = self.state.epoch
         if oid in self.divergent.oids:
             return True
         return self.progress.clean_epoch != epoch and not (self._resynced_epoch == epoch and oid in self._resynced)
+
+
+@dataclass(eq=False, repr=False)
+class Part:
+    """Gives a part of recovery short names for what they all use. Its own fields are the parts that it builds on."""
+
+    _shared: SharedState
+
+    def __post_init__(self) -> None:
+        of = self._shared
+        self._state, self._shards, self._placer, self._peers = of.state, of.shards, of.placer, of.peers
+        self._executor, self._batcher, self._clock, self._spawn = of.executor, of.batcher, of.clock, of.spawn
+        self._index, self._reader, self._writer, self._unproven = of.index, of.reader, of.writer, of.unproven
+        self._ask, self._pace = of.ask, of.pace

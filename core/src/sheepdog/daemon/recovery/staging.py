@@ -18,18 +18,14 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.redundancy import RedundancyScheme
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.interfaces import Objects, PeerCaller, Spawn
-from sheepdog.daemon.objects.placement import Placer, SchemeOf
-from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.interfaces import Objects
+from sheepdog.daemon.objects.placement import SchemeOf
 from sheepdog.daemon.recovery.patch import Patch
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import StagedShards
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.schemes import scheme_for
-from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreFull
 from sheepdog.model.capacity import CROWDED, headroom
 from sheepdog.model.ids import always_replicated, is_attribute, vid_of
@@ -58,39 +54,34 @@ class _Run:
 
 
 @dataclass(eq=False, repr=False)
-class Staging:
+class Staging(Part):
     """Sends and receives staged shards, on a node that has a store.
 
     :param _calm: a number that changes with each cause to recover; ``None`` until the epoch is clean.
     """
 
-    _state: SheepState
-    _placer: Placer
     _scheme_of: SchemeOf
-    _writer: ShardWriter
-    _staged: StagedShards
     _objects: Callable[[], Objects]
-    _peers: PeerCaller
-    _executor: Executor
-    _pace: Pace
-    _spawn: Spawn
     _calm: Callable[[], int | None]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._moves: Collection[str] = ()  # the tokens of those in progress
         self._runs: dict[str, _Run] = {}
 
     def retain(self, tokens: Collection[str]) -> bool:
         """Ends all moves but these. Returns whether that leaves shards which nothing needs any more."""
         self._moves = tokens
-        abandoned = any(keys for token, keys in self._staged.by_move.items() if token not in tokens)
-        self._staged.by_move = {token: keys for token, keys in self._staged.by_move.items() if token in tokens}
+        abandoned = any(keys for token, keys in self._shared.staged.by_move.items() if token not in tokens)
+        self._shared.staged.by_move = {
+            token: keys for token, keys in self._shared.staged.by_move.items() if token in tokens
+        }
         self._runs = {token: run for token, run in self._runs.items() if token in tokens}
         return abandoned
 
     def switched(self, token: str) -> None:
         """Turns the staged shards of that move into ordinary ones."""
-        self._staged.by_move.pop(token, None)
+        self._shared.staged.by_move.pop(token, None)
         self._runs.pop(token, None)
 
     def _token(self, command: commands.OfMove) -> str:
@@ -142,7 +133,7 @@ class Staging:
 
     def _stored(self, vids: frozenset[int]) -> list[int]:
         """The objects of these vids that follow their redundancy, without those that are only staged here."""
-        keys = (key for key in list(self._writer.shards.store.keys()) if vid_of(key.oid) in vids)
+        keys = (key for key in list(self._shards.store.keys()) if vid_of(key.oid) in vids)
         return sorted({key.oid for key in keys if not always_replicated(key.oid) and self._placer.has_form(key)})
 
     def _is_due(self, oid: int, kind: Pass, scheme: RedundancyScheme) -> bool:
@@ -177,7 +168,7 @@ class Staging:
     async def _send(
         self, order: commands.Stage, oid: int, scheme: RedundancyScheme, lacking: Sequence[tuple[NodeId, ShardKey]]
     ) -> None:
-        placement, store = self._placer.placement(oid), self._writer.shards.store
+        placement, store = self._placer.placement(oid), self._shards.store
         own = ShardKey(oid, REPLICA if placement.identical else placement.index)
         try:
             content = await self._objects().read(oid, 0, placement.object_bytes)
@@ -197,7 +188,7 @@ class Staging:
     # ---- as a new replica node
 
     async def lacking(self, command: commands.Staged) -> Fields:
-        staged, store = self._staged.by_move.get(self._token(command), {}), self._writer.shards.store
+        staged, store = self._shared.staged.by_move.get(self._token(command), {}), self._shards.store
         keys = [_key(*pair) if isinstance(pair, list) and len(pair) == 2 else _key(0, 0) for pair in command.keys]
         noted = [key for key in keys if staged.get(key)]
         present = await self._executor.run(partial(store.existing, noted))
@@ -207,10 +198,10 @@ class Staging:
         key, size = _key(command.oid, command.shard), min(command.size, self._state.object_bytes_max())
         content = _decoded(command.runs, size)
         await self._executor.run(partial(self._check_room, key.oid))
-        token, store = self._token(command), self._writer.shards.store
+        token, store = self._token(command), self._shards.store
         if self._placer.has_form(key):
             raise ProtocolError(f"oid={key.oid:016x} has that form already")
-        staged = self._staged.by_move.setdefault(token, {})
+        staged = self._shared.staged.by_move.setdefault(token, {})
         staged[key] = False
         sparse = self._state.sparse(key.oid, reserve=command.reserved)
         # It is received like a recovered shard, so that it shares its blocks with those of the other generations.
@@ -224,7 +215,7 @@ class Staging:
 
     def _check_room(self, oid: int) -> None:
         paths = self._state.disks_for(oid)
-        for disk in self._writer.shards.store.disks():
+        for disk in self._shards.store.disks():
             used, free = disk.usage.used_bytes, disk.usage.free_bytes
             if (not paths or disk.path in paths) and headroom(used + free, free) < 0:
                 raise StoreFull(f"a disk of {self._state.me.id.text} is more than {CROWDED * 100:.0f} % full")

@@ -13,7 +13,7 @@ even after the deletion.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
@@ -22,16 +22,11 @@ from typing import TypeAlias
 import anyio
 from anyio.lowlevel import checkpoint
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.decide.validity import excluded_in, keeps_all
 from sheepdog.daemon.recovery.fetch import RingOf
 from sheepdog.daemon.recovery.groups import Bitmaps, add_to, all_oids, bitmaps_of
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.versions import StaleIndex
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.storage.tombstones import read_tombstone
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of
@@ -42,28 +37,20 @@ logger = logging.getLogger(__name__)
 # An epoch, its ring (None if that must be read from the epoch log), and the lowered replica counts by vid.
 _Unchecked: TypeAlias = tuple[int, Ring | None, dict[int, int]]
 
-InQueues: TypeAlias = Callable[[list[ShardKey], Callable[[list[ShardKey]], object]], Awaitable[None]]
 AT_ONCE = 256  # objects that are checked without yielding, and marked stale together
 
 
 @dataclass(eq=False, repr=False)
-class StaleMarker:
+class StaleMarker(Part):
     """Checks the store against each epoch, and marks stale the shards that did not belong here.
 
     :param _ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
-    :param _in_queues: runs work in the queues of these shards, after the earlier changes.
     """
 
-    _state: SheepState
-    _shared: SharedState
-    _shards: Shards
-    _placer: Placer
-    _executor: Executor
-    _index: StaleIndex
     _ring: RingOf
-    _in_queues: InQueues
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""
@@ -135,7 +122,7 @@ class StaleMarker:
     async def _check(self, lifted: bool) -> None:
         final = self._final
         if outdated := self._given_again():
-            await self._in_queues(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
+            await self._writer.in_queues(outdated, partial(self._retire, dict.fromkeys(outdated, self._final_epoch)))
         if self._final is final:  # otherwise this node has left and rejoined meanwhile
             self._final = frozenset()
         while self._rings:
@@ -158,7 +145,7 @@ class StaleMarker:
             if self._rings[: len(rings)] == rings and (rings[-1][0] > progress.retired or progress.lowered):
                 progress.retired = max(progress.retired, rings[-1][0])
                 progress.lowered = _lowered(self._rings[len(rings) :])
-                await self._shared.save(self._executor)
+                await self._shared.save()
             if self._rings[: len(rings)] != rings:
                 return
             self._rings = self._rings[len(rings) :]
@@ -204,7 +191,7 @@ class StaleMarker:
 
         :raises SheepdogError: the work is not finished, and the caller must retry.
         """
-        await self._in_queues(keys, partial(self._retire, dict.fromkeys(keys, epoch)))
+        await self._writer.in_queues(keys, partial(self._retire, dict.fromkeys(keys, epoch)))
 
     async def retire_changed(self, changed: Bitmaps, epoch: int, kept: Callable[[ShardKey], bool]) -> None:
         """Marks the live shards of these objects stale under ``epoch``, except the ``kept`` ones.
@@ -260,7 +247,7 @@ class StaleMarker:
             due = {key: epoch for key in some if (epoch := last_valid(key)) is not None}
             if due:
                 # A shard is served while it is live, so an error must leave the check unfinished.
-                await self._in_queues(list(due), partial(self._retire, due))
+                await self._writer.in_queues(list(due), partial(self._retire, due))
             await checkpoint()  # lets other tasks run
         await self._executor.run(store.sync_stale)  # before the caller records that this check is done
 

@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery import fingerprints
@@ -24,23 +23,19 @@ from sheepdog.daemon.recovery.decide.answers import LIVE, Found
 from sheepdog.daemon.recovery.differences import content_of, runs_of
 from sheepdog.daemon.recovery.fetch import Ask, Finder
 from sheepdog.daemon.recovery.patch import Patch
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.wire.results import Result
 
 
 @dataclass(eq=False, repr=False)
-class StandbyShards:
+class StandbyShards(Part):
     """Of one node.
 
     :param _release: is ``ShardUndo.release``.
     """
 
-    _shared: SharedState
     _finder: Finder
-    _writer: ShardWriter
-    _executor: Executor
     _release: Callable[[ShardKey], bool]
 
     async def make(self, key: ShardKey, placement: Placement, stale: int) -> int:
@@ -71,7 +66,7 @@ class StandbyShards:
     async def _patched(self, key: ShardKey, placement: Placement, stale: int) -> Patch | None:
         """The stale version with its outdated blocks replaced; ``None`` if the whole shard has to be read."""
         finder, scheme, size = self._finder, placement.scheme, placement.shard_bytes
-        content = await self._executor.run(partial(content_of, self._writer.shards.store, key, stale))
+        content = await self._executor.run(partial(content_of, self._shards.store, key, stale))
         found = await _ask_enough(finder.ask_fingerprints, key, placement, fingerprints.length_for(size))
         if found is None or len(content) != size:
             return None

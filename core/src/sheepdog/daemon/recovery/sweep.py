@@ -32,18 +32,14 @@ from functools import partial
 import anyio
 from anyio.lowlevel import checkpoint
 
-from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.lister import Lister
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
@@ -58,7 +54,7 @@ DELAY_S = 3.0  # so that several deletions in a row cause one sweep
 
 
 @dataclass(eq=False, repr=False)
-class Sweeper:
+class Sweeper(Part):
     """Sweeps the objects of one node.
 
     :param _whole: returns whether the current epoch is clean.
@@ -68,14 +64,9 @@ class Sweeper:
     _references: ReferenceChecker
     _finder: Finder
     _lister: Lister
-    _state: SheepState
-    _placer: Placer
-    _shards: Shards
-    _executor: Executor
-    _batcher: Batcher
-    _spawn: Callable[..., None]
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._due = False
         self._running = False
 
@@ -114,7 +105,7 @@ class Sweeper:
         if state.flags & ClusterFlag.RECYCLE_VID:
             return 0
         # A deletion that is still releasing its objects schedules another sweep when it ends.
-        deleted = {vid for vid in state.vdis.born if self._deleted(vid) and vid not in state.vdis.going}
+        deleted = {vid for vid in state.vdis.born if self._references.deleted(vid) and vid not in state.vdis.going}
         if not deleted:
             return 0
         candidates: dict[int, set[int]] = {}
@@ -137,16 +128,12 @@ class Sweeper:
             logger.info("removing orphaned objects of deleted volumes: %d", count)
         return count
 
-    def _deleted(self, vid: int) -> bool:
-        known = self._state.vdis.get(vid)
-        return known is not None and known.deleted
-
     async def _remove(self, oids: Sequence[int], epoch: int) -> int:
         """Removes them in one batch, and returns how many are gone."""
         removals, results = self._references.gateway().changes.references.removals, list[int]()
 
         def unneeded(oid: int) -> bool:
-            return self._state.epoch == epoch and self._deleted(vid_of(oid))
+            return self._state.epoch == epoch and self._references.deleted(vid_of(oid))
 
         def start(done: Done) -> None:
             ended = collect(len(oids), done)
@@ -172,7 +159,7 @@ class Sweeper:
         of: dict[int, list[int]] = {}  # for each existing volume, its deleted ancestors
         for vid in candidates:
             await checkpoint()  # there may be many, of large families
-            heirs[vid] = self._references.heirs(vid)
+            heirs[vid] = list(self._state.vdis.living(vid))
             for heir in heirs[vid]:
                 of.setdefault(heir, []).append(vid)
         for heir, vids in sorted(of.items()):
@@ -194,7 +181,7 @@ class Sweeper:
                     }
         for vid in sorted(candidates):
             await checkpoint()
-            if self._references.heirs(vid) != heirs[vid]:
+            if list(self._state.vdis.living(vid)) != heirs[vid]:
                 del candidates[vid]  # some map was not read, so the next sweep retries
 
     async def _maps(self, vid: int, index_max: int) -> list[memoryview]:
