@@ -29,7 +29,7 @@ def test_a_host_that_stays_sick_is_replaced(on_disk, hosts, copies):
     async def scenario(simulation, disk):
         name = simulation.nodes[2].node.id.text.encode()
         await disk.set(SICK_HOSTS, name, ASIDE)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
 
         await disk.check()
@@ -82,7 +82,7 @@ def test_a_kept_write_changes_no_block(on_disk, moved, monkeypatch):
 
     async def scenario(simulation, disk):
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
         for node in simulation.running():
             for index in range(OBJECTS):
@@ -103,7 +103,7 @@ def test_shards_that_were_written_before_a_crash_are_patched(on_disk, moved, hel
     async def scenario(simulation, disk):
         await disk.write_all()
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
         moved.clear()
 
@@ -162,7 +162,7 @@ def test_a_host_returns_while_another_is_awaited(on_disk):
             await trio.sleep(10)
         await simulation.restart(2)
         await trio.sleep(15)
-        assert not disk.state.ring.vacancies.layout
+        assert not disk.state.ring.vacancies.kept
 
         await simulation.kill(3)
         await trio.sleep(10)
@@ -188,7 +188,7 @@ def test_a_reboot_with_disk_classes(on_disk, moved, hosts, copies, monkeypatch):
         await disk.check()
         await trio.sleep(3 * PERIOD_S)
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         moved.clear()
         await disk.write_all()
         assert not any(is_data(key.oid) for key in list(disk.stores[0].keys()))

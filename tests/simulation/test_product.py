@@ -56,7 +56,7 @@ CASES = [
         hosts=(PLAIN, TWO_DISKS), redundancies=("2",), faults=("bad_bits",),
     ),
     case(
-        "reboot", ["a degraded write", "a layout ends", "rule: a change is recorded for an absent node"], slow=False,
+        "reboot", ["a degraded write", "a kept ring ends", "rule: a change is recorded for an absent node"], slow=False,
         hosts=THREE, redundancies=("3",), sequence="reboot", degraded_writes=True, period_s=2.0, volume=PREALLOCATED,
     ),
     case(

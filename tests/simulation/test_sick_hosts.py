@@ -54,7 +54,7 @@ def test_a_slow_disk(on_disk):
 
             set_disk_time(node, FAST_S)
             assert hold_s - 4 < await until_sick(simulation, disk, False) < hold_s + 10
-            await disk.has_layout(False)
+            await disk.has_kept_ring(False)
             await simulation.settled()
         await disk.check()
 

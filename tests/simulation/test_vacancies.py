@@ -82,13 +82,15 @@ class Disk:
             await self.write(self.random.randrange(OBJECTS), self.random.randrange(BLOCKS))
             await trio.sleep(pause_s)
 
-    async def has_layout(self, wanted=True):
-        await self.simulation.until(lambda: bool(self.state.ring.vacancies.layout) == wanted, "the layout", 2 * GRACE_S)
+    async def has_kept_ring(self, wanted=True):
+        await self.simulation.until(
+            lambda: bool(self.state.ring.vacancies.kept) == wanted, "the kept ring", 2 * GRACE_S
+        )
 
     async def check(self):
         """The cluster becomes healthy, and every replica or shard has all writes."""
         self.writing = False
-        await self.has_layout(False)
+        await self.has_kept_ring(False)
         await self.simulation.settled()
         await trio.sleep(3)
         census = (await api(self.simulation, self.simulation.running()[0].number).census()).objects
@@ -132,7 +134,7 @@ def on_disk(machines, monkeypatch):  # noqa: F811
 def moved(monkeypatch):
     """Counts the copied ``blocks``, the ``fetched`` data objects, and those that a request has ``awaited``.
 
-    ``resynced`` counts the erasure-coded objects whose queue was held for a transfer while there was a layout.
+    ``resynced`` counts the erasure-coded objects whose queue was held for a transfer while there was a kept ring.
     """
     counts, copy, fetch, urgent = Counter(), BlockCopier.copy, Missing._fetch, Missing.fetch
 
@@ -149,7 +151,7 @@ def moved(monkeypatch):
         urgent(missing, oid, index, done)
 
     async def count_resync(resyncer, oid, *arguments, **options):
-        counts["resynced"] += bool(resyncer._state.ring.layout_zones)
+        counts["resynced"] += bool(resyncer._state.ring.kept_zones)
         return await restore(resyncer, oid, *arguments, **options)
 
     restore = Resyncer._restore_shards
@@ -162,7 +164,7 @@ def moved(monkeypatch):
 
 @pytest.fixture
 def held(monkeypatch):
-    """No node is ready for the end of a layout while this list has an entry."""
+    """No node is ready for the end of a kept ring while this list has an entry."""
     holding, is_ready = [True], CatchUp.is_ready
     monkeypatch.setattr(CatchUp, "is_ready", property(lambda self: not holding and is_ready.fget(self)))
     return holding
@@ -184,7 +186,7 @@ def test_a_reboot_moves_only_the_written_blocks(on_disk, moved, hosts, copies, m
         assert (await api(simulation, 0).census()).objects.degraded >= OBJECTS // 2
 
         await simulation.restart(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.check()
 
         assert 0 < moved["blocks"] <= OBJECTS and not moved["fetched"] and not moved["resynced"]
@@ -206,15 +208,15 @@ def test_a_guest_writes_throughout(on_disk, moved, event, copies):
             await simulation.start(1)
         elif event == "aside":
             await disk.set(SICK_HOSTS, name, ASIDE)
-            await disk.has_layout()
+            await disk.has_kept_ring()
             await trio.sleep(3)
             await disk.set(SICK_HOSTS, name, None)
         else:
             await simulation.kill(2)
-            await disk.has_layout()
+            await disk.has_kept_ring()
             await trio.sleep(3)
             await (simulation.restart(2) if event == "reboot" else api(simulation, 0).end_maintenance(name.decode()))
-        await disk.has_layout(False)
+        await disk.has_kept_ring(False)
         await trio.sleep(1)
 
         await disk.check()
@@ -236,7 +238,7 @@ def second_failures():
 @pytest.mark.parametrize(("stage", "failure"), second_failures())
 @pytest.mark.parametrize("copies", [3, "2:2"])
 def test_a_second_failure(on_disk, held, copies, stage, failure, seed):
-    """It ends the layout at once. No node serves a standby shard that lacks a write."""
+    """It ends the kept ring at once. No node serves a standby shard that lacks a write."""
 
     async def scenario(simulation, disk):
         standby, name = 2, simulation.nodes[2].node.id.text.encode()
@@ -247,7 +249,7 @@ def test_a_second_failure(on_disk, held, copies, stage, failure, seed):
             await disk.set(SICK_HOSTS, name, ASIDE)
         else:
             await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
         if stage == "catching up":
             await simulation.restart(2)
@@ -268,7 +270,7 @@ def test_a_second_failure(on_disk, held, copies, stage, failure, seed):
                 await simulation.until(lambda: disk.state.ring.vacancies.vacant, "the first failure")
             elif victim == 1:
                 with trio.fail_after(15):
-                    await disk.has_layout(False)
+                    await disk.has_kept_ring(False)
             else:
                 await trio.sleep(10)
                 await simulation.restart(victim)
@@ -290,14 +292,14 @@ def test_standby_replicas_outlast_one_source(on_disk, held):
     async def scenario(simulation, disk):
         served = set(disk.stores[3].keys())
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await api(simulation, 0).end_maintenance(simulation.nodes[2].node.id.text)
         await trio.sleep(5)
         filled = {key for key in set(disk.stores[3].keys()) - served if is_data(key.oid)}
         await disk.write(index_of(min(filled).oid), 0)
 
         await simulation.kill(1)
-        await disk.has_layout(False)
+        await disk.has_kept_ring(False)
         await trio.sleep(0.2)
 
         assert len(filled) > 1 and all(map(disk.stores[3].exists, filled))
@@ -312,7 +314,7 @@ def test_a_standby_replica_is_no_source(on_disk, held):
 
     async def scenario(simulation, disk):
         await disk.set(SICK_HOSTS, simulation.nodes[0].node.id.text.encode(), ASIDE)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
 
         await Scene(simulation).crash()
@@ -336,7 +338,7 @@ def test_a_full_record_falls_back_to_comparing(on_disk, moved, monkeypatch):
 
     async def scenario(simulation, disk):
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write_all()
 
         await simulation.restart(2)
@@ -353,7 +355,7 @@ def test_snapshots_and_discards_during_the_absence(on_disk, copies):
 
     async def scenario(simulation, disk):
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.guest.zero(0, MiB)
         await disk.guest.zero(MiB + FIRST + BLOCK, 4 * BLOCK)
         await api(simulation, 0).take_snapshot("disk", "first")
@@ -392,7 +394,7 @@ def test_trimmed_space_stays_free(on_disk, moved, hosts, copies, monkeypatch):
         await disk.write(0, 0, BLOCKS)
 
         await simulation.restart(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.check()
 
         assert moved["blocks"] > BLOCKS
@@ -418,7 +420,7 @@ def test_only_a_trim_ends_a_reservation(on_disk, moved, hosts, copies, trims, mo
         await (disk.guest.trim(0, MiB // 2) if trims else disk.guest.write(0, bytes(MiB // 2)))
 
         await simulation.restart(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.check()
 
         shard_bytes = MiB if copies == 3 else MiB // 2
@@ -449,12 +451,12 @@ def test_switching_it_off_ends_the_layout(on_disk):
 
     async def scenario(simulation, disk):
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
 
         await disk.set(DEGRADED_WRITES, b"", None)
 
         with trio.fail_after(2):
-            await disk.has_layout(False)
+            await disk.has_kept_ring(False)
         await disk.write_all()
         assert (await api(simulation, 0).census()).objects.degraded <= 1  # the inode was not written
 
@@ -524,7 +526,7 @@ def test_the_next_primary_resolves_the_last_write(on_disk, lone_write, monkeypat
         monkeypatch.setattr(ResyncScheduler, "_ask", lambda *_: None)  # the guest is faster than the parity node
 
         await lone_write(disk, simulation.nodes[2], index, 1, {placement.positions[2]})
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.write(index, 1)
 
         await disk.read(simulation.nodes[0])
@@ -539,7 +541,7 @@ def test_a_source_dies_with_a_write_that_no_other_has(on_disk, held, lone_write,
     async def scenario(simulation, disk):
         aside = simulation.nodes[3].node.id
         await disk.set(SICK_HOSTS, aside.text.encode(), ASIDE)
-        await disk.has_layout()
+        await disk.has_kept_ring()
         await disk.set(SICK_HOSTS, aside.text.encode(), None)
         await trio.sleep(3)
         index, _ = object_of(disk, simulation.nodes[1], lambda one: aside in one.replica_nodes_in(one.ring.plain)[1:])
@@ -557,7 +559,7 @@ def test_a_vacant_shard_is_not_decoded_during_a_write(on_disk):
 
     async def scenario(simulation, disk):
         await simulation.kill(2)
-        await disk.has_layout()
+        await disk.has_kept_ring()
 
         async def read(index):
             for _ in range(3):
@@ -578,11 +580,11 @@ def test_nothing_moves_for_a_sick_host_without_a_spare(on_disk, moved):
     async def scenario(simulation, disk):
         moved.clear()
         await disk.set(SICK_HOSTS, simulation.nodes[2].node.id.text.encode(), ASIDE)
-        await disk.has_layout()
+        await disk.has_kept_ring()
 
         await trio.sleep(GRACE_S + 5)
 
-        assert disk.state.ring.vacancies.layout and not moved["fetched"]
+        assert disk.state.ring.vacancies.kept and not moved["fetched"]
 
     on_disk(scenario, copies="2:2")
 

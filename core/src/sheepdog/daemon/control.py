@@ -48,7 +48,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
-from sheepdog.daemon.cluster.vacancies import LayoutWatch
+from sheepdog.daemon.cluster.vacancies import KeptRingWatch
 from sheepdog.daemon.cluster.wrong_clock import WrongClock
 from sheepdog.daemon.compat.classic_clients.control_requests import register_classic
 from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
@@ -202,7 +202,7 @@ class Control:
         self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, options.modules)
         self.codings = Codings(state, data.schemes, self.membership, self.settings, backend, spawn)
         VidRows(state, self.membership, self.settings)
-        LayoutWatch(state, self.membership, backend, spawn)
+        KeptRingWatch(state, self.membership, backend, spawn)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
 
     def _make_catalog(self) -> None:

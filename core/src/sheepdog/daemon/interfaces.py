@@ -115,7 +115,7 @@ class Recovery(Protocol):
 
     @property
     def is_filled(self) -> bool:
-        """Whether all members are ready for the end of the epoch's layout."""
+        """Whether all members are ready for the end of the epoch's kept ring."""
 
     def status(self) -> RecoveryStatus:
         """The progress of the current recovery."""

@@ -117,7 +117,7 @@ class SheepState:
 
     @property
     def allows_vacancies(self) -> bool:
-        """Whether an epoch may have a layout or sick nodes. It is the same on all members of a running cluster."""
+        """Whether an epoch may have a kept ring or sick nodes. It is the same on all members of a running cluster."""
         return not self._vacancies_obstacle()
 
     def _vacancies_obstacle(self) -> str:
@@ -136,7 +136,7 @@ class SheepState:
     def undegraded(self) -> dict[str, str]:
         """Why degraded writes have no effect at present, by the policy byte as text. Other policies are left out."""
         general, ring = self._vacancies_obstacle(), self.ring
-        storage = ring.vacancies.layout or ring.storage
+        storage = ring.vacancies.kept or ring.storage
         found = {str(policy): general or obstacle_for(policy, storage) for policy in sorted({0, *self.vdis.policies})}
         return {policy: why for policy, why in found.items() if why}
 

@@ -29,11 +29,11 @@ def moves(before: Ring, now: Ring, widths: Iterable[int]) -> Moves | None:
     """The distinct pairs (replica nodes before, replica nodes now) of all objects whose replica nodes have changed.
 
     :param widths: the numbers of replicas or shards that objects have.
-    :returns: ``None`` if that would take too long, as with disk classes or a layout, or a ring has no storage node.
+    :returns: ``None`` if that would take too long, as with disk classes or a kept ring, or a ring has no storage node.
     """
     if not before.storage or not now.storage or before.classes or now.classes:
         return None
-    if before.vacancies.layout or now.vacancies.layout:
+    if before.vacancies.kept or now.vacancies.kept:
         return None
     of_before = _found.setdefault(now.places, WeakKeyDictionary()).setdefault(before.places, {})
     wanted = frozenset(widths)

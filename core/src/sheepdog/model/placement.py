@@ -67,12 +67,12 @@ class Placing:
         :param policy: of an erasure-coded object. Its shard indexes may have a gap (``positions_of``).
         """
         placed_as, name = self.placement_oid(oid), self.class_of_object(ring, oid)
-        if ring.is_on_layout(oid, policy):
+        if ring.is_on_kept_ring(oid, policy):
             return ring.serving(placed_as, copies, name)
         return ring.holders_in(name, placed_as, copies) if name else ring.holders(placed_as, copies)
 
     def positions_of(self, ring: Ring, oid: int, copies: int, policy: int) -> Iterable[tuple[int, Node]]:
         """As ``nodes_of``, with the position of each node. It is the index of an erasure-coded shard."""
-        if policy and ring.vacancies.vacant and ring.is_on_layout(oid, policy):
+        if policy and ring.vacancies.vacant and ring.is_on_kept_ring(oid, policy):
             return ring.serving_shards(self.placement_oid(oid), copies, self.class_of_object(ring, oid))
         return enumerate(self.nodes_of(ring, oid, copies, policy))

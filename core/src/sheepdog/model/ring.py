@@ -33,7 +33,7 @@ from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 from sheepdog.model.ordering import in_order
-from sheepdog.model.vacancies import NO_VACANCIES, REPLICAS_MIN, Vacancies, follows_layout
+from sheepdog.model.vacancies import NO_VACANCIES, REPLICAS_MIN, Vacancies, follows_kept_ring
 
 ZONES_MAX = 31  # further zones are not counted, because no object has more replicas or shards
 CACHE_OIDS_MAX = 1 << 17  # cached placements for each ring and number of copies; about 20 MiB when full
@@ -130,8 +130,17 @@ class Ring:
     """The placement of one epoch. Immutable."""
 
     __slots__ = (
-        "_known", "_layout", "_of_classes", "_plain", "classes", "layout_zones", "nodes", "storage", "vacancies",
-        "with_disks", "zones",
+        "_kept",
+        "_known",
+        "_of_classes",
+        "_plain",
+        "classes",
+        "kept_zones",
+        "nodes",
+        "storage",
+        "vacancies",
+        "with_disks",
+        "zones",
     )  # fmt: skip
 
     nodes: tuple[Node, ...]
@@ -146,14 +155,14 @@ class Ring:
     """The disk classes of the epoch."""
     vacancies: Vacancies
     """Those of ``classes``. Of the methods, only ``serving`` and ``serving_shards`` apply them."""
-    layout_zones: int
-    """As ``zones``, of the layout; 0 without one."""
+    kept_zones: int
+    """As ``zones``, of the kept ring; 0 without one."""
 
     def __init__(self, nodes: Iterable[Node], classes: ClassMap = NO_CLASSES) -> None:
         self.classes, self.vacancies = classes, classes.vacancies
-        kept = self.vacancies.layout
-        self._layout = Ring(kept, replace(classes, vacancies=NO_VACANCIES)) if kept else None
-        self.layout_zones = self._layout.zones if self._layout is not None else 0
+        kept = self.vacancies.kept
+        self._kept = Ring(kept, replace(classes, vacancies=NO_VACANCIES)) if kept else None
+        self.kept_zones = self._kept.zones if self._kept is not None else 0
         self._plain: Ring | None = None
         self._of_classes: dict[str, Ring] = {}
         self.nodes = tuple(sorted(nodes, key=lambda node: (node.id.address, node.id.port)))
@@ -195,26 +204,33 @@ class Ring:
             self._plain = Ring(self.nodes, replace(self.classes, vacancies=NO_VACANCIES))
         return self._plain or self
 
-    def is_on_layout(self, oid: int, policy: int) -> bool:
-        """Whether the layout of this epoch places an object that has this policy (``model.vacancies``)."""
-        return self.layout_zones > 0 and is_data(oid) and follows_layout(policy, self.layout_zones)
+    def is_on_kept_ring(self, oid: int, policy: int) -> bool:
+        """Whether the kept ring of this epoch places an object that has this policy (``model.vacancies``)."""
+        return self.kept_zones > 0 and is_data(oid) and follows_kept_ring(policy, self.kept_zones)
+
+    is_on_layout = is_on_kept_ring  # its name in release 1.4
+
+    @property
+    def layout_zones(self) -> int:
+        """The same as ``kept_zones``."""
+        return self.kept_zones
 
     def serving(self, oid: int, copies: int, name: str = "") -> tuple[Node, ...]:
-        """As ``holders_in``, for a data object that the layout of this epoch places.
+        """As ``holders_in``, for a data object that the kept ring of this epoch places.
 
-        The next node of the layout fills a vacant position only if too few replicas would be left.
+        The next node of the kept ring fills a vacant position only if too few replicas would be left.
         """
-        assert self._layout is not None, "the epoch has no layout"
-        found, vacant = self._layout.holders_in(name, oid, copies), self.vacancies.vacant
-        kept = tuple(node for node in found if node.id not in vacant) if vacant else found
-        if len(kept) < min(copies, REPLICAS_MIN):
-            return tuple(node for node in self._layout.holders_in(name, oid, copies + 1) if node.id not in vacant)
-        return kept
+        assert self._kept is not None, "the epoch has no kept ring"
+        found, vacant = self._kept.holders_in(name, oid, copies), self.vacancies.vacant
+        left = tuple(node for node in found if node.id not in vacant) if vacant else found
+        if len(left) < min(copies, REPLICAS_MIN):
+            return tuple(node for node in self._kept.holders_in(name, oid, copies + 1) if node.id not in vacant)
+        return left
 
     def serving_shards(self, oid: int, shards: int, name: str = "") -> list[tuple[int, Node]]:
         """As ``serving``, for an erasure-coded object. Each node comes with the index of its shard."""
-        assert self._layout is not None, "the epoch has no layout"
-        placed = enumerate(self._layout.holders_in(name, oid, shards))
+        assert self._kept is not None, "the epoch has no kept ring"
+        placed = enumerate(self._kept.holders_in(name, oid, shards))
         return [one for one in placed if one[1].id not in self.vacancies.vacant]
 
     def holders_in(self, name: str, oid: int, copies: int) -> tuple[Node, ...]:

@@ -143,7 +143,7 @@ FOUR, CODED = ring_of(range(4)), CopyPolicy.parse("2:1").policy
         pytest.param([FOUR, Ring(FOUR.nodes)], 0, False, id="a redundancy may have changed"),
         pytest.param([FOUR, ring_of(range(3), vacant=[3])], 0, True, id="another position is vacant"),
         pytest.param([FOUR, ring_of(range(4), vacant=[0])], 0, False, id="the own position is vacant"),
-        pytest.param([ring_of(range(3), vacant=[3]), ring_of(range(3))], 0, False, id="the layout ends"),
+        pytest.param([ring_of(range(3), vacant=[3]), ring_of(range(3))], 0, False, id="the kept ring ends"),
     ],
 )
 def test_rings_that_take_nothing_away(rings, policy, wanted):

@@ -23,7 +23,7 @@ VID = 7
 
 
 def ring_of(members, vacant=None):
-    """With ``vacant``, the first four nodes are its layout."""
+    """With ``vacant``, the first four nodes are its kept ring."""
     vacancies = Vacancies() if vacant is None else Vacancies(NODES[:4], frozenset(NODES[at].id for at in vacant))
     return Ring([NODES[at] for at in members], ClassMap(vacancies=vacancies))
 
@@ -122,7 +122,7 @@ def test_only_data_objects_are_on_standby():
 
 
 def test_an_idle_node_keeps_its_standby_when_another_position_becomes_vacant():
-    """It serves nothing under either layout, so it need not begin again."""
+    """It serves nothing under either kept ring, so it need not begin again."""
     state = node_in(9, ring := ring_of(range(5), vacant=[]), 4)
     standby = Standby(state)
     standby.begin(ring, 4)

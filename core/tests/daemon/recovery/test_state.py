@@ -27,7 +27,7 @@ KEY = ShardKey(data_oid(VID, 0))
 
 
 class Node:
-    """Its position in the layout is vacant."""
+    """Its position in the kept ring is vacant."""
 
     def __init__(self):
         self.state, self.shards = node_in(9, ring_of(range(4), vacant=[3]), 3), SimpleNamespace(gate=None)

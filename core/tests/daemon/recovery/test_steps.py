@@ -183,7 +183,7 @@ async def test_a_standby_does_not_begin_twice(catch_up):
 
 
 async def test_a_node_is_ready_when_its_standby_has_ended(made, catch_up):
-    """No further round would count down those that were left, so the layout would never end."""
+    """No further round would count down those that were left, so the kept ring would never end."""
     assert not catch_up.is_ready
 
     made.sheep[0].recovery.shared.standby.end()

@@ -147,7 +147,7 @@ class Acknowledgements:
         """The number of zones."""
         scheme, ring = placement.scheme, placement.ring
         full = min(scheme.shards, len({node.zone for node in ring.storage}))
-        if self._watch.world.plan.degraded_writes and ring.vacancies.layout and is_data(oid):
+        if self._watch.world.plan.degraded_writes and ring.vacancies.kept and is_data(oid):
             kernel.marks["a degraded write"] += len(placement.positions) < scheme.shards
             return min(full, scheme.shards_to_read + 1)
         return max(full, scheme.shards_to_read)

@@ -105,7 +105,7 @@ class Replicas:
         """The other nodes may delete their stale shards now."""
         watch, running = self._watch, self._watch.here()
         state = running.sheep.state
-        if epoch != state.epoch or state.ring.vacancies.layout or running.shards is None or watch.world.damaged:
+        if epoch != state.epoch or state.ring.vacancies.kept or running.shards is None or watch.world.damaged:
             return
         for oid, promises in watch.promises.items():
             if promises.epoch > epoch or not watch.is_needed(oid, state.vdis):

@@ -77,6 +77,6 @@ def track(
 
 
 def _places(locator: Locator, ring: Ring, oid: int, copies: int, policy: int) -> list[str]:
-    if len(ring.storage) < copies and not ring.vacancies.layout:
+    if len(ring.storage) < copies and not ring.vacancies.kept:
         return [node.id.text for node in ring.storage]
     return [node.id.text for node in locator.nodes_of(ring, oid, copies, policy)]

@@ -153,7 +153,7 @@ class Stored:
 
     def _expected(self, ring: Ring, group: int, bits: int, copies: int, policy: int) -> dict[Place, int]:
         """Where these objects belong in the epoch of that ring."""
-        if not policy and len(ring.storage) == ring.zones <= copies and not ring.vacancies.layout:
+        if not policy and len(ring.storage) == ring.zones <= copies and not ring.vacancies.kept:
             return {(node.id, REPLICA): bits for node in ring.storage}
         by_identity: dict[tuple[int, int], int] = {}  # hashing a node's id would take most of the time
         ids: dict[int, NodeId] = {}

@@ -16,7 +16,7 @@ from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import REPLICAS_MIN, follows_layout
+from sheepdog.model.vacancies import REPLICAS_MIN, follows_kept_ring
 
 EPOCHS_MAX = 256  # a longer history is not examined
 
@@ -84,6 +84,6 @@ def _guarantees(ring: Ring, kinds: Sequence[RedundancyInUse]) -> Iterator[tuple[
     """Each redundancy with the nodes that its objects were on in that epoch, and the fewest shards that one had."""
     for kind in sorted(kinds, key=lambda kind: kind.shards):
         yield kind, ring.storage, min(kind.shards, ring.zones)
-        if follows_layout(kind.policy, ring.layout_zones):
-            positions = min(kind.shards, ring.layout_zones) - bool(ring.vacancies.vacant)
+        if follows_kept_ring(kind.policy, ring.kept_zones):
+            positions = min(kind.shards, ring.kept_zones) - bool(ring.vacancies.vacant)
             yield kind, ring.vacancies.serving, max(positions, min(kind.shards, REPLICAS_MIN))

@@ -131,7 +131,7 @@ class Epochs(SessionOwner):
             return NO_VACANCIES
         if sick is None:
             sick, present = before.vacancies.sick, {node.id for node in self._nodes()}
-            zones = {node.zone for node in (*before.nodes, *before.vacancies.layout) if node.id in sick}
+            zones = {node.zone for node in (*before.nodes, *before.vacancies.kept) if node.id in sick}
             if any(node.id not in present and node.zone not in zones for node in before.storage):
                 sick = frozenset()
         ring = self._ring(replace(self.classes, vacancies=Vacancies(sick=sick)))
@@ -199,7 +199,7 @@ class Epochs(SessionOwner):
         recover = partial(self._recover_from, old_ring)
         state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring, recover=recover)
         logger.info("epoch=%d members=%d zones=%d", epoch, len(ring.nodes), ring.zones)
-        if vacancies.layout:
+        if vacancies.kept:
             logger.info("replicas stay on %s", ", ".join(node.id.text for node in vacancies.serving))
         self._fetch_epochs()
         if self.oldest:

@@ -199,9 +199,7 @@ class SickNodes:
         if not state.allows_vacancies or self._override(node_id) == SERVE:
             return "the settings do not let it step aside"
         serving = vacancies.serving or state.ring.storage
-        away = [
-            one for one in (*state.ring.with_disks, *vacancies.layout) if one.id in vacancies.vacant | vacancies.sick
-        ]
+        away = [one for one in (*state.ring.with_disks, *vacancies.kept) if one.id in vacancies.vacant | vacancies.sick]
         if any(one.zone != node.zone for one in away):
             return "a host of another zone does not serve"
         is_recovered = bool(away) or vacancies.is_idle(node_id) or self._backend.recovery.clean_epoch == state.epoch

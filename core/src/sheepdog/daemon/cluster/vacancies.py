@@ -1,4 +1,4 @@
-"""Ends the layout of an epoch (``model.vacancies``) when the members have caught up, or cannot wait for that."""
+"""Ends the kept ring of an epoch (``model.vacancies``) when the members have caught up, or cannot wait for that."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class LayoutWatch:
-    """Proposes the epoch without a layout. Any member may, and only the first proposal for an epoch counts."""
+class KeptRingWatch:
+    """Proposes the epoch without a kept ring. Any member may, and only the first proposal for an epoch counts."""
 
     _state: SheepState
     _membership: Membership
@@ -49,14 +49,14 @@ class LayoutWatch:
         state, recovery = self._state, self._backend.recovery
         try:
             while self._has_vacancies():
-                layout, oldest = state.ring.vacancies.layout, self._membership.oldest
+                kept, oldest = state.ring.vacancies.kept, self._membership.oldest
                 if oldest and not state.allows_vacancies:
                     await self._end("they are switched off", filled=False)
-                elif layout and recovery.has_lost_disk and not state.ring.vacancies.is_idle(state.me.id):
+                elif kept and recovery.has_lost_disk and not state.ring.vacancies.is_idle(state.me.id):
                     await self._end(f"{state.me.id.text} has lost a disk", filled=False)
-                elif layout and oldest and recovery.is_filled:
+                elif kept and oldest and recovery.is_filled:
                     await self._end("all members have caught up", filled=True)
-                await anyio.sleep(POLL_S if recovery.status().awaited == () and layout else RETRY_S)
+                await anyio.sleep(POLL_S if recovery.status().awaited == () and kept else RETRY_S)
         finally:
             self._watching = False
 

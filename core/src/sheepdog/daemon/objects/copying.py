@@ -85,7 +85,7 @@ class Copying:
             and (
                 placement.identical
                 or len(of_source.replica_nodes) == len(placement.replica_nodes) == placement.scheme.shards
-                or (placement.is_on_layout and placement.positions.keys() <= of_source.positions.keys())
+                or (placement.is_on_kept_ring and placement.positions.keys() <= of_source.positions.keys())
             )
         )
 

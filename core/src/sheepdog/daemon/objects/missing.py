@@ -46,8 +46,8 @@ class Recovery(Protocol):
     def read_remote(self, oid: int, done: Callable[[int, Buffer | None], None]) -> None:
         """Reads a replicated object for which ``fetch`` found no space, and calls ``done(result, content)``."""
 
-    def is_layout_intact(self) -> bool:
-        """Whether the epoch has a layout that began after a clean epoch, so that no serving node lacks a shard."""
+    def is_kept_ring_intact(self) -> bool:
+        """Whether the epoch has a kept ring that began after a clean epoch, so that no serving node lacks a shard."""
 
     def needs_resync(self, oid: int) -> bool:
         """Whether shards of the object may be missing or divergent, so that it needs a resync before a change."""

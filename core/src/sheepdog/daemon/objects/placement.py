@@ -113,9 +113,9 @@ class Placement:
         return {at: node.id for at, node in self.placing.positions_of(ring, self.replica.oid, self.copies, self.policy)}
 
     @property
-    def is_on_layout(self) -> bool:
-        """Whether the layout of the epoch places the object (``model.vacancies``)."""
-        return self.ring.is_on_layout(self.replica.oid, self.policy)
+    def is_on_kept_ring(self) -> bool:
+        """Whether the kept ring of the epoch places the object (``model.vacancies``)."""
+        return self.ring.is_on_kept_ring(self.replica.oid, self.policy)
 
 
 class PlainObjects(dict[int, Placement | None]):
@@ -189,7 +189,7 @@ class Placer:
         scheme = scheme_for(oid, self._scheme_of(policy, copies), unit_shift)
         nodes = placing.nodes_of(ring, oid, scheme.shards, policy)
         identities = tuple(map(id, nodes))
-        if policy and ring.layout_zones:
+        if policy and ring.kept_zones:
             identities += tuple(at for at, _ in placing.positions_of(ring, oid, scheme.shards, policy))
         replica_nodes = self._replica_nodes.get(identities)
         if replica_nodes is None:

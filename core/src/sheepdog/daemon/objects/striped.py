@@ -154,7 +154,7 @@ class Striped:
         recovery = self._primary.recovery
         if not recovery.needs_resync(oid):
             return False
-        has_stayed = placement.is_on_layout and 0 in placement.positions and recovery.is_layout_intact()
+        has_stayed = placement.is_on_kept_ring and 0 in placement.positions and recovery.is_kept_ring_intact()
         return not has_stayed or oid in self._primary.divergent.oids
 
     def read_alone(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:

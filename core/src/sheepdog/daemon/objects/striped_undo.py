@@ -416,8 +416,8 @@ class ShardUndo:
         A node whose position is vacant counts as absent, because it may be sick, and serves no shard of the object.
         """
         ring, (_, policy, *_) = self._state.ring, self._state.vdis.schemes.get(vid_of(oid)) or (0, 0)
-        is_on_layout = policy and ring.is_on_layout(oid, policy)
-        return [node.id for node in ring.with_disks if not (is_on_layout and node.id in ring.vacancies.vacant)]
+        is_on_kept_ring = policy and ring.is_on_kept_ring(oid, policy)
+        return [node.id for node in ring.with_disks if not (is_on_kept_ring and node.id in ring.vacancies.vacant)]
 
     def ask(self, node: NodeId, oid: int, number: int, done: Callable[[int, UndoState | None], None]) -> None:
         """Queries the undo record that ``node`` has of the object."""

@@ -2,7 +2,7 @@
 
 In each *round*, the node asks all serving nodes which blocks have changed (``block_record``), and copies those. A
 shard that has changed as a whole is marked stale and fetched again. The rounds get shorter, and continue until the
-layout ends. In that epoch, requests for the standby shards wait for one last round. That round marks the changed
+kept ring ends. In that epoch, requests for the standby shards wait for one last round. That round marks the changed
 erasure-coded shards stale, because their sources are changing places. The primaries then resync them by block.
 
 Every acknowledged change alters shards in two zones, so the records of one zone may be missing. With more, or after a
@@ -84,7 +84,7 @@ class CatchUp(Part):
         :param valid: the last epoch in which the node has served them.
         :param since: the records have to cover the epochs after this one.
         :param recent: the objects in which they may have changes that no other node has.
-        :param zones: of the layout.
+        :param zones: of the kept ring.
         """
         self._begin(valid, None, zones, ChangeSources(self._state, self._ask, since))
         self._behind = dict.fromkeys(recent, WHOLE)
@@ -102,11 +102,11 @@ class CatchUp(Part):
         """Makes sure that the changes of replicas which are fetched from now on are followed. False means retry."""
         async with self._working:
             state, standby = self._state, self._standby
-            if not standby and state.ring.vacancies.layout:
+            if not standby and state.ring.vacancies.kept:
                 ring, sources = state.ring, ChangeSources(state, self._ask, 0)
                 if not await sources.pull(lambda _: None) or ring is not state.ring or not state.serving:
                     return False
-                self._begin(state.epoch - 1, ring, ring.layout_zones, sources)
+                self._begin(state.epoch - 1, ring, ring.kept_zones, sources)
                 await self._shared.save()
             self._follow_soon()
             return self._replicas.follows

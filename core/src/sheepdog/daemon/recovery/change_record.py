@@ -32,7 +32,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
-from sheepdog.model.vacancies import REPLICAS_MIN, follows_layout
+from sheepdog.model.vacancies import REPLICAS_MIN, follows_kept_ring
 
 GROUPS_MAX = 1 << 14  # of all epochs together; they take 4 MiB, and cover 64 TiB of volumes
 EPOCHS_MAX = 256
@@ -68,7 +68,7 @@ class ChangeRecord:
         state, blocks = self._state, self._blocks
         if len(self._shards.changed) + len(self._shards.written or ()) > LOOSE_MAX:
             self._collect()
-        if blocks is not None and not state.ring.vacancies.layout:
+        if blocks is not None and not state.ring.vacancies.kept:
             is_over = not self._absent and self._shared.progress.clean_epoch == state.epoch
             if is_over or (blocks.has_overflowed and self._absent):
                 self._collect()
@@ -100,11 +100,11 @@ class ChangeRecord:
         """Begins or continues the record of blocks in a new epoch, if a node may need it."""
         state, present = self._state, {node.id for node in self._state.ring.storage}
         left = {node.id for node in before.storage} - present
-        self._absent = left if before.vacancies.layout else (self._absent | left) - present
+        self._absent = left if before.vacancies.kept else (self._absent | left) - present
         is_new = self._blocks is None
         if self._blocks is not None:
             self._cut(self._blocks)
-        elif state.ring.vacancies.layout or (left and state.allows_vacancies):
+        elif state.ring.vacancies.kept or (left and state.allows_vacancies):
             self._blocks, self._shards.written = BlockRecord(state.epoch), []
         if self._blocks is not None and is_new:
             self._blocks.add((oid, WHOLE) for oid in self.unfinished())  # these may still be rolled back
@@ -141,7 +141,8 @@ class ChangeRecord:
 
         ``nodes`` has the storage nodes of that epoch and of all later ones, each with its zone. ``redundant`` says that
         no object has had all its shards in one zone while another zone had a storage node. ``standby`` has the zones of
-        the layout that the asker can expect when it joins, or 0. ``coded`` says that an erasure code would follow it.
+        the kept ring that the asker can expect when it joins, or 0. ``coded`` says that an erasure code would follow
+        it.
         """
         state, since = self._state, query.since
         self._collect()
@@ -149,14 +150,14 @@ class ChangeRecord:
         if not usable or self._epochs[since].lowered or query.ctime != self._ctime:
             return {"epoch": state.epoch}
         rings = {epoch: one.ring for epoch, one in self._epochs.items() if epoch >= since}
-        zones = state.ring.layout_zones or state.ring.zones
+        zones = state.ring.kept_zones or state.ring.zones
         return {
             "epoch": state.epoch,
             "changed": self._changed_after(since),
             "nodes": sorted({(node.id.text, node.zone) for ring in rings.values() for node in ring.storage}),
             "redundant": 1 not in state.widths,
             "standby": zones if state.allows_vacancies and zones >= REPLICAS_MIN else 0,
-            "coded": any(policy and follows_layout(policy, zones) for policy in state.vdis.policies),
+            "coded": any(policy and follows_kept_ring(policy, zones) for policy in state.vdis.policies),
         }
 
     def _changed_after(self, since: int) -> Bitmaps:

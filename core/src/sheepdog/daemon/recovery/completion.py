@@ -50,7 +50,7 @@ class Completion(Part):
 
     @property
     def is_filled(self) -> bool:
-        """Whether all members have announced that they are ready for the end of the layout."""
+        """Whether all members have announced that they are ready for the end of the kept ring."""
         done, members = self._finished.get(self._state.epoch, ()), self._state.ring.nodes
         return len(done) >= len(members) and all(member.id in done for member in members)
 
@@ -103,7 +103,7 @@ class Completion(Part):
         done.add(node)
         if epoch != state.epoch or not self.is_filled:
             return
-        if state.ring.vacancies.layout:
+        if state.ring.vacancies.kept:
             return  # its objects may lack replicas, so it never becomes clean
         self.clear()
         self._marker.handed = {}

@@ -93,7 +93,7 @@ class Deferral(Part):
         return self._state.ring.zones < max(self._state.widths)
 
     async def deferred(self, keys: Iterable[ShardKey], awaited: Iterable[Awaited]) -> set[ShardKey]:
-        """Those of the shards that would not belong here if the awaited nodes were members, and no layout applied."""
+        """The shards that would not belong here if the awaited nodes were members, and no kept ring applied."""
         state, me = self._state, self._state.me.id
         present, classes = self._present(), state.ring.plain.classes
         nodes = {node.id: node for node in state.ring.nodes if node.id in present}

@@ -32,7 +32,7 @@ RETRY_S = 0.5
 class FetchLoop(Part):
     """Decides when the listed shards of one node are fetched.
 
-    :param _announce: broadcasts that this node is ready for the end of an epoch's layout.
+    :param _announce: broadcasts that this node is ready for the end of an epoch's kept ring.
     """
 
     _causes: Causes
@@ -57,27 +57,27 @@ class FetchLoop(Part):
     async def fetch_all(self) -> None:
         """Fetches everything listed, a few at a time, until done, switched off or replaced.
 
-        In an epoch with a layout it is never done, because requests may still need the shards that it has left out.
+        In an epoch with a kept ring it is never done, because requests may still need the shards that it has left out.
         """
-        missing, passes, layout = self._missing, self._passes, self._state.ring.vacancies.layout
-        while (missing.todo or layout) and not self._halted():
+        missing, passes, kept = self._missing, self._passes, self._state.ring.vacancies.kept
+        while (missing.todo or kept) and not self._halted():
             if not self._state.settings_complete:  # after a total outage, they may say that a host is in maintenance
                 await anyio.sleep(LIST_RETRY_S)
                 continue
             changes, awaited = self._maintenance_changes, self._awaited()
-            deferred = await self._deferral.deferred(list(missing.todo), awaited) if awaited or layout else set()
+            deferred = await self._deferral.deferred(list(missing.todo), awaited) if awaited or kept else set()
             deferred -= missing.misplaced
-            if layout and not await self._begin_standby(deferred):
+            if kept and not await self._begin_standby(deferred):
                 await anyio.sleep(RETRY_S)
                 continue
             await passes.run(deferred, partial(self._halted, changes))
-            # A layout lasts for the nodes that keep their positions in it. Others must not keep a member from serving.
-            is_kept = not layout or any(node.id == one.node.id for one in awaited for node in layout)
-            if deferred and awaited and is_kept and missing.todo.keys() <= deferred:
+            # A kept ring lasts for its own nodes. The absence of another one must not keep a member from serving.
+            stays = not kept or any(node.id == one.node.id for one in awaited for node in kept)
+            if deferred and awaited and stays and missing.todo.keys() <= deferred:
                 await self._wait_for(awaited, changes)
                 continue
-            if layout and missing.todo.keys() <= deferred:
-                await self._await_end_of_layout(changes, bool(deferred and awaited))
+            if kept and missing.todo.keys() <= deferred:
+                await self._await_end_of_kept_ring(changes, bool(deferred and awaited))
                 continue
             if (missing.no_room or passes.paused) and await self._purger.make_room():
                 continue
@@ -94,7 +94,7 @@ class FetchLoop(Part):
         is_needed = any(key not in deferred and wanted(key.oid) == key.index for key in self._missing.todo)
         return not is_needed or await self._catch_up.begin()
 
-    async def _await_end_of_layout(self, changes: int, defers: bool) -> None:
+    async def _await_end_of_kept_ring(self, changes: int, defers: bool) -> None:
         """Announces when this node is ready. Returns when anything has changed, or the wait for which it ``defers``."""
         state, epoch, is_announced = self._state, self._state.epoch, False
         while not self._halted(changes) and not (defers and not self._awaited()):

@@ -123,7 +123,7 @@ class Lister(Part):
         epoch = self._state.epoch
         if (own := await self._inventory(self._state.me.id, epoch)) is not None:
             here, stored = set[ShardKey](), all_oids(own.groups)
-            if self._state.ring.layout_zones and own.live_shards:  # a node may serve one shard, and need another
+            if self._state.ring.kept_zones and own.live_shards:  # a node may serve one shard, and need another
                 here = await self._executor.run(own.separate_shards)
             wanted = await self.together(others.add(own), without=own.live)
         elif epoch != self._state.epoch:
@@ -315,11 +315,11 @@ class Lister(Part):
         """
         locate, ranks = self._placer.locator(self._state.ring), defaultdict[int, list[ShardKey]](list)
         group, needed, shards = -1, 0, list[int]()
-        has_layout = bool(self._state.ring.layout_zones)
+        has_kept_ring = bool(self._state.ring.kept_zones)
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
-            indexes = (locate(oid), self._shared.standby.wanted(oid) if has_layout else None)
+            indexes = (locate(oid), self._shared.standby.wanted(oid) if has_kept_ring else None)
             keys = [key for index in indexes if index is not None and (key := ShardKey(oid, index)) not in here]
             if not keys or unwanted(oid):
                 continue

@@ -72,7 +72,7 @@ class Progress:
         before that epoch.
     :param disks: the directories that have stored objects. If one of them is absent, shards may be missing.
     :param standby: if not 0, the node has standby shards, which have all writes up to this epoch (``standby``).
-    :param standby_zones: the zones of the layout for which it has them.
+    :param standby_zones: the zones of the kept ring for which it has them.
     :param unproven: a write log was torn, and no epoch has become clean since (``unproven``).
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.

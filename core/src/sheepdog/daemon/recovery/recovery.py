@@ -173,7 +173,7 @@ class Recovery:
         self.serve, self.point, self.patch = answers.serve, answers.point, shared.writer.patch
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.read_remote, self.request_resync = missing.read_remote, missing.request_resync
-        self.needs_resync, self.is_layout_intact = shared.needs_resync, shared.is_layout_intact
+        self.needs_resync, self.is_kept_ring_intact = shared.needs_resync, shared.is_kept_ring_intact
         self.throttle, self.set_throttle, self.hurried = pace.throttle, pace.set_throttle, pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
@@ -242,7 +242,7 @@ class Recovery:
         is_sick = state.me.id in state.ring.vacancies.sick & state.ring.vacancies.vacant
         has_served = any(node.id == state.me.id for node in old_ring.storage) and self._marker.is_checked
         if lifted and is_sick and has_served and not self.shared.standby:
-            self._catch_up.keep(state.epoch - 1, state.epoch - 1, self._record.unfinished(), state.ring.layout_zones)
+            self._catch_up.keep(state.epoch - 1, state.epoch - 1, self._record.unfinished(), state.ring.kept_zones)
         self._marker.add(lifted=lifted)
         if self._marker.blocks:
             self._spawn(self._runner.open_gate, self._marker)

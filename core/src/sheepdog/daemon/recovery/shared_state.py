@@ -96,10 +96,10 @@ class SharedState:
         """:param is_new_epoch: nothing but a change of the members is the cause."""
         epoch = self.state.epoch
         self.generation += 1
-        complete = self._intact_epoch if before.vacancies.layout else self.progress.clean_epoch
-        self._intact_epoch = epoch if is_new_epoch and self.state.ring.layout_zones and complete == epoch - 1 else 0
+        complete = self._intact_epoch if before.vacancies.kept else self.progress.clean_epoch
+        self._intact_epoch = epoch if is_new_epoch and self.state.ring.kept_zones and complete == epoch - 1 else 0
 
-    def is_layout_intact(self) -> bool:
+    def is_kept_ring_intact(self) -> bool:
         """See ``objects.missing.Recovery``."""
         return self._intact_epoch == self.state.epoch
 

@@ -1,6 +1,6 @@
-"""Knows which of this node's live shards are on *standby*: it keeps them in an epoch with a layout, and serves none.
+"""Knows which of this node's live shards are on *standby*: it keeps them in an epoch with a kept ring, and serves none.
 
-These are the shards of a node that has returned or is sick, and those that a node has made for the end of the layout
+These are the shards of a node that has returned or is sick, and those that a node has made for the end of the kept ring
 (``model.vacancies``). They miss the writes of the epoch. ``catch_up`` applies these, and must have finished before the
 node serves such a shard. To other nodes, one counts as a stale version of the epoch ``Progress.standby``.
 
@@ -24,7 +24,7 @@ class Standby:
     def __init__(self, state: SheepState) -> None:
         self._state = state
         self._ring: Ring | None = None  # under which the node does not serve them; ``None`` if it serves nothing
-        self._zones = 0  # of the layout, which decide the erasure codes that it applies to; 0 without a standby
+        self._zones = 0  # of the kept ring, which decide the erasure codes that it applies to; 0 without a standby
         self._copies: dict[int, int] = {}  # by vid, the replica counts from before a change
         self._copied: Changes = {}
 
@@ -43,16 +43,14 @@ class Standby:
         return [ShardKey(oid, index) for index in (range(copies) if policy else (REPLICA,)) if index != served]
 
     def can_hold(self, key: ShardKey, zones: int) -> bool:
-        """Whether the shard is of a kind that can be on standby under a layout of so many zones."""
+        """Whether the shard is of a kind that can be on standby under a kept ring of so many zones."""
         copies, policy = self._redundancy(key.oid)
         return (key.index == REPLICA) != bool(policy) and can_stand_by(key.oid, copies, policy, zones)
 
     def wanted(self, oid: int) -> int | None:
-        """The index of the shard that the node does not serve now, and will when the layout ends."""
+        """The index of the shard that the node does not serve now, and will when the kept ring ends."""
         ring = self._state.ring
-        index = (
-            self._index_in(oid, ring.plain) if can_stand_by(oid, *self._redundancy(oid), ring.layout_zones) else None
-        )
+        index = self._index_in(oid, ring.plain) if can_stand_by(oid, *self._redundancy(oid), ring.kept_zones) else None
         return None if index is None or index == self._index_in(oid, ring) else index
 
     def _redundancy(self, oid: int) -> tuple[int, int]:
@@ -65,7 +63,7 @@ class Standby:
         return None if ring is None else index_on(state.me.id, state.vdis.placing, ring, *self._redundancy(oid), oid)
 
     def begin(self, ring: Ring | None, zones: int) -> None:
-        """Puts the shards on standby that do not belong here in that ring, or all. ``zones`` are of the layout."""
+        """Puts the shards on standby that do not belong here in that ring, or all. ``zones`` are of the kept ring."""
         self._ring, self._zones = None if ring and ring.vacancies.is_idle(self._state.me.id) else ring, max(zones, 1)
 
     def lasts(self) -> bool:

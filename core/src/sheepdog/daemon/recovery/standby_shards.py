@@ -39,7 +39,7 @@ class StandbyShards(Part):
     _release: Callable[[ShardKey], bool]
 
     async def make(self, key: ShardKey, placement: Placement, stale: int) -> int:
-        """Returns the result. With NO_OBJ, the shard is left to the recovery that follows the layout.
+        """Returns the result. With NO_OBJ, the shard is left to the recovery that follows the kept ring.
 
         :param stale: the epoch of this node's newest stale version of the shard, or 0.
         :raises SheepdogError: a node does not answer, the epoch has changed, or the shard cannot be stored.

@@ -30,8 +30,8 @@ class Missed(NamedTuple):
 
     :param changed: the objects of which its live shard may be outdated.
     :param since: they have changed after this epoch.
-    :param zones: of the layout under which it catches up before it serves; 0 if it serves at once.
-    :param is_coded: that layout applies to an erasure code.
+    :param zones: of the kept ring under which it catches up before it serves; 0 if it serves at once.
+    :param is_coded: that kept ring applies to an erasure code.
     """
 
     changed: Bitmaps
