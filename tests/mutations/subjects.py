@@ -15,8 +15,10 @@ SOURCES = (
     *_files(PACKS, "commits log replay"),
     *_files(f"{DAEMON}/storage", "group_commits shards write_cache"),
     *_files(f"{DAEMON}/objects", "divergent fanout flushes primary replica"),
-    *_files(f"{DAEMON}/recovery", "block_record catch_up change_record change_sources completion fetch returning"),
-    *_files(f"{DAEMON}/recovery", "stale_marker standby state unchanged"),
+    *_files(f"{DAEMON}/recovery", "standby state"),
+    *_files(f"{DAEMON}/recovery/records", "block_record change_record change_sources"),
+    *_files(f"{DAEMON}/recovery/run", "catch_up completion returning stale_marker"),
+    *_files(f"{DAEMON}/recovery/transfer", "fetch"),
     *_files(f"{DAEMON}/recovery/decide", "coverage newest validity"),
     *_files(RAFT, "journal"),
 )

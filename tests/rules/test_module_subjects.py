@@ -54,7 +54,7 @@ IMPORT_FORMATS = {
     "management/terms.py": "Schedule",
     # Every member stages shards for ``Placement.recode``, also one without the module.
     "management/scheme_switch.py": "Pass replicas_between",
-    "recovery/staging.py": "Pass",
+    "recovery/transfer/staging.py": "Pass",
     # See above.
     "compat/release_1_2/merged_settings.py": "setting_key",
     "metadata/settings.py": "is_selector",

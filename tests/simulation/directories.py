@@ -11,7 +11,7 @@ from functools import partial
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.lost_writes import report_losses
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey

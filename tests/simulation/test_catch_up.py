@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
-from sheepdog.daemon.recovery.block_copier import BlockCopier
-from sheepdog.daemon.recovery.catch_up import CatchUp
-from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.patch import Patch
+from sheepdog.daemon.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
+from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.recovery.transfer.patch import Patch
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import data_oid, is_data
 from sheepdog.model.settings import ASIDE, SICK_HOSTS

@@ -13,8 +13,8 @@ from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import is_map_write
 from sheepdog.daemon.objects.removals import Removals
-from sheepdog.daemon.recovery.completion import Completion
-from sheepdog.daemon.recovery.sweep import Sweeper
+from sheepdog.daemon.recovery.run.completion import Completion
+from sheepdog.daemon.recovery.run.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_data, is_inode, is_ledger

@@ -12,7 +12,7 @@ import trio
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
-from sheepdog.daemon.recovery import lister
+from sheepdog.daemon.recovery.run import lister
 from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate, virtual_time
 from sheepdog.testing.simulation.workload import Workload

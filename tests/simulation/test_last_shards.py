@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from sheepdog.daemon.recovery.lister import Lister
-from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.run.lister import Lister
+from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.model.features import Feature
 from sheepdog.model.ids import is_data
 from sheepdog.model.settings import DRAINING, Change

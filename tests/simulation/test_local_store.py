@@ -13,9 +13,9 @@ from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.lost_writes import note_torn_log, report_losses
-from sheepdog.daemon.recovery import fingerprints
-from sheepdog.daemon.recovery.change_record import ChangeRecord
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.recovery.records.notes import Notes
+from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.serve import VersionServer
+from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId

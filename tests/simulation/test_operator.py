@@ -16,8 +16,8 @@ import pytest
 
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
-from sheepdog.daemon.recovery.lister import Lister
-from sheepdog.daemon.recovery.purge import Purger
+from sheepdog.daemon.recovery.run.lister import Lister
+from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.model import health
 from sheepdog.model.census import RedundancyInUse
 from sheepdog.testing.simulation.cluster import SimulationFailed

@@ -10,9 +10,9 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.attempts import Operation
 from sheepdog.daemon.recovery.decide.answers import Found
-from sheepdog.daemon.recovery.fetch import Finder
-from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.recovery.transfer.fetch import Finder
+from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
 from sheepdog.errors import ObjectNotFound, RequestError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.wire.results import Result
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.recovery import fingerprints, patch_bases
+from sheepdog.daemon.recovery.transfer import fingerprints, patch_bases
 from sheepdog.errors import InvalidParameters
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -67,7 +67,7 @@ def test_generations(monkeypatch, tmp_path, trouble):
     if trouble == "older release":
         monkeypatch.setattr(Censuses, "ask", old)
     elif trouble:
-        monkeypatch.setattr("sheepdog.daemon.recovery.batches.closest", outdated)
+        monkeypatch.setattr("sheepdog.daemon.recovery.transfer.batches.closest", outdated)
     with real_stores(monkeypatch, tmp_path):
         moved = simulate(1, rebuilt, setup="init", redundancies=[sheepdog_redundancy()])
 

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery import stale_marker
-from sheepdog.daemon.recovery.passes import Passes
-from sheepdog.daemon.recovery.versions import StaleIndex
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.run import stale_marker
+from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.model.ids import vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep

@@ -13,13 +13,14 @@ import trio
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery import batches, change_record, unchanged
-from sheepdog.daemon.recovery.change_record import ChangeRecord
-from sheepdog.daemon.recovery.notes import Notes
-from sheepdog.daemon.recovery.passes import Passes
-from sheepdog.daemon.recovery.serve import VersionServer
-from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.versions import StaleIndex
+from sheepdog.daemon.recovery.records import change_record, change_sources
+from sheepdog.daemon.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.recovery.records.notes import Notes
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.run.passes import Passes
+from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.transfer import batches
+from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
@@ -178,7 +179,7 @@ def test_planted_trust_in_a_new_record(monkeypatch):
 
     monkeypatch.setattr(ChangeRecord, "_collect", noting)
     monkeypatch.setattr(ChangeRecord, "answer", trusting)
-    monkeypatch.setattr(unchanged, "covers", lambda *_, **__: True)
+    monkeypatch.setattr(change_sources, "covers", lambda *_, **__: True)
     with pytest.raises(SimulationFailed, match=r"differs|outdated"):
         simulate(1, overlapping_absences, setup="init")
 

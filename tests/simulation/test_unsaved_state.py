@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from sheepdog.daemon.identity import CRASHED
-from sheepdog.daemon.recovery import notes
+from sheepdog.daemon.recovery.records import notes
 from sheepdog.errors import ConfigError
 from sheepdog.testing.simulation import SimulationFailed, simulate
 

@@ -11,11 +11,11 @@ import trio
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects import resync_scheduler
 from sheepdog.daemon.objects.resync_scheduler import PERIOD_S, ResyncScheduler
-from sheepdog.daemon.recovery import block_record
-from sheepdog.daemon.recovery.block_copier import BlockCopier
-from sheepdog.daemon.recovery.catch_up import CatchUp
-from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.recovery.records import block_record
+from sheepdog.daemon.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
+from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid, index_of, is_data

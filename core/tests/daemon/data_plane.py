@@ -13,7 +13,7 @@ from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequest
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.fencing import hello_request

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from sheepdog.contracts.store_interfaces import NewShard
-from sheepdog.daemon.recovery import batches
 from sheepdog.daemon.recovery.peer_queries import ReplicasQuery
+from sheepdog.daemon.recovery.transfer import batches
 from sheepdog.errors import StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.without_zeros import Held, pack

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from sheepdog.api import file_io
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.shard_queues import ShardObservers

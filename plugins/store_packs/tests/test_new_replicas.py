@@ -12,7 +12,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.recovery.notes import FileNotes, Notes
+from sheepdog.daemon.recovery.records.notes import FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal

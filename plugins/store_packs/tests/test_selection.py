@@ -7,7 +7,7 @@ import pytest
 from sheepdog import plugins
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import Identity
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.executor import ThreadExecutor

@@ -24,7 +24,7 @@ Not simulated at all: TLS, and with it the effect of a member's wrong clock on c
 drawn without limit); io_uring and splicing.
 """
 
-from sheepdog.daemon.recovery.missing import ROOM_RETRY_S
+from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S
 
 from .hosts import BASE
 from .plan import WITNESS, WRITE_BACK

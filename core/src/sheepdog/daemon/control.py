@@ -80,7 +80,7 @@ from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.modules.loading import Context, Hooks, Modules, RunDog
 from sheepdog.daemon.modules.operations import NodeCatalog, NodeMember, NodePlacement
 from sheepdog.daemon.modules.tenants import NodeTenants
-from sheepdog.daemon.recovery.staging import Staging
+from sheepdog.daemon.recovery.transfer.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.schemes import Schemes

@@ -18,7 +18,7 @@ from sheepdog.contracts.store import ObjectStore, StoreOptions
 from sheepdog.contracts.store_interfaces import SelfChecking
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.storage.absent_store import StoreAbsent

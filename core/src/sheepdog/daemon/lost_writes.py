@@ -9,7 +9,7 @@ from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.compat.release_1_2 import known_volumes
 from sheepdog.daemon.identity import ACCEPT_FILE, Identity
 from sheepdog.daemon.metadata import log
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.storage.manifest import is_only_storage_node
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory

@@ -30,7 +30,7 @@ from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
 from sheepdog.daemon.disk_bay import DiskBay
 from sheepdog.daemon.lost_writes import report_losses
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.runtime.awaiting import SharedQuery
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog

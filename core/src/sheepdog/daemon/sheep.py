@@ -53,9 +53,9 @@ from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.notes import Notes
-from sheepdog.daemon.recovery.progress import ProgressReport
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.recovery.run.progress import ProgressReport
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher

@@ -94,8 +94,8 @@ WITHOUT_ZEROS = 0x1000
 ASKER_COMPARES = 0x2000
 
 # Flag of READ_PEER for recovery, never with the two above: the answer lists the hashes of all blocks
-# (daemon/recovery/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
-# For an erasure-coded shard it lists fingerprints (daemon/recovery/fingerprints.py), and the offset names their field.
+# (recovery/transfer/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
+# For an erasure-coded shard it lists fingerprints (recovery/transfer/fingerprints.py); the offset names their field.
 BLOCK_HASHES = 0x4000
 # Together with BLOCK_HASHES: the node hashes the data that is on its disk, even if it is corrupt.
 AS_STORED = 0x8000
@@ -111,7 +111,7 @@ ONLY_NEW = 0x4000
 
 # The first byte of the variant of a REPAIR_REPLICA answer, if the replica was already correct when it was checked.
 REPAIR_NEEDLESS = 1
-# The answer has the last clean epoch (daemon/recovery/versions.py). Its body is a CBOR map with the last clean epoch of
+# The answer has the last clean epoch (recovery/records/versions.py). Its body is a CBOR map with that epoch of
 # each former member.
 RECOVERY_POINT = 0xEA
 STRIP_STATE = 0xEB  # which change of oid has an undo record, and is the change cow_oid known to be complete?

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from sheepdog.daemon.recovery import asking, pace
+from sheepdog.daemon.recovery.run import pace
+from sheepdog.daemon.recovery.transfer import asking
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader

@@ -6,9 +6,9 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery.change_record import ChangeRecord
-from sheepdog.daemon.recovery.change_sources import ChangeSources
 from sheepdog.daemon.recovery.peer_queries import ChangesQuery
+from sheepdog.daemon.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.recovery.records.change_sources import ChangeSources
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.disk_classes import ClassMap

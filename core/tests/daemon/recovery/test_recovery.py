@@ -11,9 +11,9 @@ import pytest
 
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery import fetch_loop, run_state
-from sheepdog.daemon.recovery import pace as recovery_pace
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.records.notes import FileNotes
+from sheepdog.daemon.recovery.run import fetch_loop, run_state
+from sheepdog.daemon.recovery.run import pace as recovery_pace
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreFull
 from sheepdog.model.ids import attribute_oid, data_oid
 from sheepdog.model.vdi_state import VdiState

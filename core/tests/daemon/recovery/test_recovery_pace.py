@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery import pace as recovery_pace
-from sheepdog.daemon.recovery.pace import AHEAD, PIECE_BYTES, PIECE_BYTES_MIN, PIECE_BYTES_URGENT, Pace
+from sheepdog.daemon.recovery.run import pace as recovery_pace
+from sheepdog.daemon.recovery.run.pace import AHEAD, PIECE_BYTES, PIECE_BYTES_MIN, PIECE_BYTES_URGENT, Pace
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.wire.extensions import SETTLE
 from sheepdog.wire.header import Request

@@ -13,7 +13,7 @@ from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.daemon.objects.undo_decisions import UndoState
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict
-from sheepdog.daemon.recovery.notes import MARKS_MAX, FileNotes, Notes, Progress
+from sheepdog.daemon.recovery.records.notes import MARKS_MAX, FileNotes, Notes, Progress
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, object_bytes
@@ -182,7 +182,7 @@ async def test_missing_and_different_copies_are_settled(make_store):
 @pytest.mark.parametrize(("piece_bytes", "winner"), [(OBJECT, b"b"), (OBJECT // 2, b"a")])
 async def test_majority_settles_copies_without_checksums(make_store, monkeypatch, piece_bytes, winner):
     """A primary does not spread its copy against two that agree, unless those may be left by an interrupted push."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.resyncer.PUSH_BYTES_MAX", piece_bytes)
+    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.resyncer.PUSH_BYTES_MAX", piece_bytes)
     async with world(3, make_store, copies=3) as w:
         oid = w.object_on(0, 1, 2, copies=3)
         for number, content in enumerate((b"a", b"b", b"b")):
@@ -264,7 +264,7 @@ async def test_interrupted_push_leaves_no_partial_inode(make_store):
 @pytest.mark.parametrize("coded", [False, True])
 async def test_interrupted_push_leaves_no_partial_large_shard(make_store, monkeypatch, coded):
     """A shard of a large object is complete as soon as it is live, because its node serves it and may spread it."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.resyncer.PUSH_BYTES_MAX", STRIP // 2)
+    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.resyncer.PUSH_BYTES_MAX", STRIP // 2)
     async with striped(make_store, 3) if coded else world(3, make_store, copies=3) as w:
         oid, index = w.object_on(0, 1, 2, copies=3), 1 if coded else -1
         await w.sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState

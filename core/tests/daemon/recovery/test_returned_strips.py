@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.transport import until

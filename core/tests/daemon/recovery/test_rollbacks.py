@@ -12,7 +12,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects import striped_undo
-from sheepdog.daemon.recovery.resyncer import Resyncer
+from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.testing.fakes.local_stores import checksummed

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.recovery.catch_up import CatchUp
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
+from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import vid_of

@@ -571,7 +571,7 @@ async def test_repair_is_retried_after_the_recovery(scene, monkeypatch, recoveri
 @pytest.mark.anyio
 async def test_a_corrupt_stale_version_does_not_stop_recovery(scene, monkeypatch):
     """A node that returns compares its own version with the live one, and must fetch the object if it cannot."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.missing.COMPARE_BYTES_MIN", 0)
+    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.missing.COMPARE_BYTES_MIN", 0)
     made, good = scene.world, content_of(6)
     oid = made.object_on(0, 1, 2, copies=3)
     await scene.plane(0).objects.create(oid, 0, good)

@@ -13,7 +13,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.identity import CRASHED, SHUT_DOWN
 from sheepdog.daemon.lost_writes import check_lost_writes
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey

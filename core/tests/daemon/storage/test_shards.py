@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.local_store import FLUSH_THREADS

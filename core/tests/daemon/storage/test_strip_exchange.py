@@ -17,7 +17,7 @@ import pytest
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal

@@ -3,7 +3,7 @@
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.recovery.notes import INTENTS_FILE, FileNotes, Notes
+from sheepdog.daemon.recovery.records.notes import INTENTS_FILE, FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage import write_cache

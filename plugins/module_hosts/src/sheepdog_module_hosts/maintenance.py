@@ -1,4 +1,4 @@
-"""Maintenance of hosts: a cluster setting that makes recovery wait for them (``recovery.deferral``), and its expiry.
+"""Maintenance of hosts: a setting that makes recovery wait for them (``recovery.run.deferral``), and its expiry.
 
 A member that sees the setting being made counts the duration on its monotonic clock, so wall clocks do not matter. One
 that learns of it later has only the wall clock. It stops waiting when that says so, but it ends the maintenance for the

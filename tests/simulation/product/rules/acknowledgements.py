@@ -6,8 +6,8 @@ from collections import defaultdict
 from sheepdog.daemon.objects.flushes import Flushes
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.references import is_map_write
-from sheepdog.daemon.recovery import notes
-from sheepdog.daemon.recovery.groups import bitmaps_of
+from sheepdog.daemon.recovery.records import notes
+from sheepdog.daemon.recovery.records.groups import bitmaps_of
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.epochs import epoch_file_name

@@ -1,6 +1,6 @@
 """Checks that the files beside the packs are durable before a node relies on them."""
 
-from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.storage.manifest import RECOVERY_STATE
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.write_log import CodedLog

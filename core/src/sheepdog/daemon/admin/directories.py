@@ -16,7 +16,7 @@ from sheepdog.daemon.cluster.refusals import Refusals
 from sheepdog.daemon.cluster.resume import Resume
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Backend, PeerCaller
-from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
 

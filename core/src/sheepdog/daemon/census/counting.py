@@ -20,7 +20,7 @@ from sheepdog.daemon.census.map_steps import families
 from sheepdog.daemon.census.members import Members
 from sheepdog.daemon.census.references import Family, Volume
 from sheepdog.daemon.census.stored import Stored, Verdict, scheme_of
-from sheepdog.daemon.recovery.groups import SHIFT, Bitmaps, vid_of_group
+from sheepdog.daemon.recovery.records.groups import SHIFT, Bitmaps, vid_of_group
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.census import ObjectCounts
 from sheepdog.model.hashing import vdi_hash

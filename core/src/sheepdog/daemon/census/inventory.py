@@ -21,9 +21,9 @@ from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
-from sheepdog.daemon.recovery.groups import INSIDE, LIVE, SHIFT, pack_versions, unpack_versions
-from sheepdog.daemon.recovery.notes import Notes
-from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
+from sheepdog.daemon.recovery.records.groups import INSIDE, LIVE, SHIFT, pack_versions, unpack_versions
+from sheepdog.daemon.recovery.records.notes import Notes
+from sheepdog.daemon.recovery.records.versions import StaleIndex, VersionReader
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ProtocolError, SheepdogError, StoreBusy, StoreDeviceError, StoreError

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 
 from sheepdog.contracts.services import Executor
 from sheepdog.daemon.census.map_steps import step
-from sheepdog.daemon.recovery.groups import Bitmaps, bitmaps_from, bitmaps_of
+from sheepdog.daemon.recovery.records.groups import Bitmaps, bitmaps_from, bitmaps_of
 from sheepdog.errors import ProtocolError
 from sheepdog.model import btree
 from sheepdog.model.ids import data_oid, inode_oid, vmstate_oid

@@ -1,8 +1,9 @@
 """The inventories of all members, and what they say about the objects of a group.
 
-A shard counts only if it is certainly the newest version. That is decided as recovery does it (``recovery.fetch``), for
-all objects of a group at once. The search goes from the present epoch backwards, and asks the replica nodes of each. It
-continues to an older epoch only for the objects that one of them lacks, which proves that they were not written then.
+A shard counts only if it is certainly the newest version. That is decided as recovery does it
+(``recovery.decide.newest``), for all objects of a group at once. The search goes from the present epoch backwards, and
+asks the replica nodes of each. It continues to an older epoch only for the objects that one of them lacks, which proves
+that they were not written then.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from functools import reduce
 from operator import or_
 from typing import NamedTuple
 
-from sheepdog.daemon.recovery.groups import (
+from sheepdog.daemon.recovery.records.groups import (
     LIVE,
     SHIFT,
     Versions,

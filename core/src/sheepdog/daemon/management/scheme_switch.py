@@ -1,9 +1,9 @@
 """Gives read-only vids another redundancy in place (docs/internals/recovery.md#changing-the-redundancy).
 
 An object has the redundancy of the vid in its id, so block maps, references and open volumes are not touched. The
-members first stage the new shards beside the old ones (``recovery.staging``). One broadcast then changes the volume
-table and starts an epoch, provided that the epoch of the staging still stands. Recovery marks the old shards stale, and
-removes them when the epoch is clean.
+members first stage the new shards beside the old ones (``recovery.transfer.staging``). One broadcast then changes the
+volume table and starts an epoch, provided that the epoch of the staging still stands. Recovery marks the old shards
+stale, and removes them when the epoch is clean.
 
 The number of that epoch is the *revision* of the vid. After a total outage the highest revision wins.
 """
@@ -22,7 +22,7 @@ from sheepdog.daemon.catalog.vdi_steps import CHANGED
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller
-from sheepdog.daemon.recovery.staging import Staging
+from sheepdog.daemon.recovery.transfer.staging import Staging
 from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import RequestError

@@ -11,9 +11,9 @@ Until then, reads of a marked object go to its primary. If some nodes refuse a c
 client gets the error only after all nodes have marked the object (``spread``).
 
 If all nodes of an object are killed at once, none remembers. Each object with changes in flight is therefore also noted
-on disk (``recovery.notes``), and the noted objects are marked again after a crash. A restarted sheep does not know the
-others' notes yet, so it is *cautious*: it treats every object as marked, until all members have resynced what they
-found.
+on disk (``recovery.records.notes``), and the noted objects are marked again after a crash. A restarted sheep does not
+know the others' notes yet, so it is *cautious*: it treats every object as marked, until all members have resynced what
+they found.
 """
 
 from __future__ import annotations

@@ -308,7 +308,7 @@ class Primary:
                 next(links).request(message, self._state.epoch, lambda said: fan.answered(Response(gone(said.result))))
 
     def resync_here(self, oid: int, done: Done, *, if_needed: bool = False) -> None:
-        """Waits for the object's changes, and then resyncs it (see ``recovery.resyncer``).
+        """Waits for the object's changes, and then resyncs it (see ``recovery.transfer.resyncer``).
 
         :param if_needed: the versions are compared only if a change has failed, or the epoch is not clean yet.
         """

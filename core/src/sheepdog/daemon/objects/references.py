@@ -8,7 +8,7 @@ map writes to other entries may join, so that they share its round trip and its 
 Dropping (0, 0) removes the object, provided the inode's own volume made it; anything else goes to the ledger of the
 data object, whose primary updates it in an exclusive change. Dropping a reference twice would remove an object that is
 in use. A drop with an unknown outcome is therefore not retried, and at worst an unused object stays for
-``recovery.sweep``.
+``recovery.run.sweep``.
 
 A deleted volume removes its private objects before it clears their entries. No client reads them any more, and a
 removal can be repeated, so a fault between the two steps leaks nothing.

@@ -6,7 +6,7 @@ whatever goes wrong with a batch, its objects take the single path, which has th
 also serves old nodes.
 
 A batch does not mark its objects as possibly divergent. If a crash leaves some of their replicas, no client reads
-those, and the sweep removes them (``recovery.sweep``).
+those, and the sweep removes them (``recovery.run.sweep``).
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A change reaches an object's nodes one by one. If it is interrupted, some shards are new and some are old. A shard that
 is computed from such a mixture is garbage, even in bytes that no client wrote. Each node therefore keeps an *undo
 record* for each object: the bytes of its shard before the last change, and the number of that change. During a resync
-(``recovery.resyncer``), and before it computes anything from the shards, the primary asks for the members' records:
+(``recovery.transfer.resyncer``), and before it computes anything from the shards, the primary asks for the members'
+records:
 
 * If all present nodes of that change have it completely, it may have been acknowledged, and stays. A node that does not
   know the change's primary is not counted, because its records began later.

@@ -12,7 +12,7 @@ from typing import ClassVar, Self, TypeAlias
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.recovery.block_record import OFFSET_MAX
+from sheepdog.daemon.recovery.records.block_record import OFFSET_MAX
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.node import NodeId
 

@@ -14,7 +14,7 @@ These steps follow each change of the members, the disks or a replica count:
 4. *Finish.* A member announces completion when it misses nothing, and the ring has enough zones to read all that it
    stores. When all members have done so, they delete the stale shards that are not needed (``purge``).
 
-``runner`` drives these steps: ``planner`` performs the first two, ``fetch_loop`` the third and ``completion`` the last.
+In ``run``, ``planner`` performs the first two steps, ``fetch_loop`` the third and ``completion`` the last.
 """
 
 from __future__ import annotations
@@ -30,39 +30,36 @@ from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery import peer_queries
-from sheepdog.daemon.recovery.allowance import Allowance, Allowances, Answered
-from sheepdog.daemon.recovery.batches import Batches
-from sheepdog.daemon.recovery.block_copier import BlockCopier
-from sheepdog.daemon.recovery.catch_up import CatchUp
-from sheepdog.daemon.recovery.change_record import ChangeRecord, Logs
-from sheepdog.daemon.recovery.completion import Completion
-from sheepdog.daemon.recovery.crowding import Crowding
-from sheepdog.daemon.recovery.deferral import Deferral
-from sheepdog.daemon.recovery.fetch import Finder, RingOf
-from sheepdog.daemon.recovery.fetch_loop import FetchLoop
-from sheepdog.daemon.recovery.lister import Lister
-from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.notes import Notes
-from sheepdog.daemon.recovery.pace import Pace
-from sheepdog.daemon.recovery.passes import Passes
-from sheepdog.daemon.recovery.patching import Patcher
 from sheepdog.daemon.recovery.peer_queries import Ask
-from sheepdog.daemon.recovery.planner import Planner
-from sheepdog.daemon.recovery.purge import Purger
+from sheepdog.daemon.recovery.records.change_record import ChangeRecord, Logs
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.resyncer import InspectAll, Resyncer
-from sheepdog.daemon.recovery.returning import Returning
-from sheepdog.daemon.recovery.run_state import PREPARING, RECOVERING, Causes, RunState
-from sheepdog.daemon.recovery.runner import Runner
-from sheepdog.daemon.recovery.salvage import Salvage
-from sheepdog.daemon.recovery.saved_progress import SavedProgress
-from sheepdog.daemon.recovery.serve import VersionServer
+from sheepdog.daemon.recovery.run.allowance import Allowance, Allowances, Answered
+from sheepdog.daemon.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.recovery.run.completion import Completion, Runner
+from sheepdog.daemon.recovery.run.deferral import Deferral
+from sheepdog.daemon.recovery.run.fetch_loop import FetchLoop
+from sheepdog.daemon.recovery.run.lister import Lister
+from sheepdog.daemon.recovery.run.pace import Pace
+from sheepdog.daemon.recovery.run.passes import Crowding, Passes
+from sheepdog.daemon.recovery.run.planner import Planner
+from sheepdog.daemon.recovery.run.purge import Purger
+from sheepdog.daemon.recovery.run.returning import Returning, SavedProgress
+from sheepdog.daemon.recovery.run.run_state import PREPARING, RECOVERING, Causes, RunState
+from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.run.sweep import Sweeper
 from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.recovery.staging import Staging
-from sheepdog.daemon.recovery.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.standby_shards import StandbyShards
 from sheepdog.daemon.recovery.state import ABSENT, SERVING
-from sheepdog.daemon.recovery.sweep import Sweeper
+from sheepdog.daemon.recovery.transfer.batches import Batches
+from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
+from sheepdog.daemon.recovery.transfer.coded import StandbyShards
+from sheepdog.daemon.recovery.transfer.fetch import Finder, RingOf
+from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.recovery.transfer.patching import Patcher
+from sheepdog.daemon.recovery.transfer.resyncer import InspectAll, Resyncer
+from sheepdog.daemon.recovery.transfer.salvage import Salvage
+from sheepdog.daemon.recovery.transfer.serve import VersionServer
+from sheepdog.daemon.recovery.transfer.staging import Staging
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import OK, SheepState

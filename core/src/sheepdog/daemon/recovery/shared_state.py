@@ -12,14 +12,14 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.notes import Notes, Progress
-from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.peer_queries import Ask
-from sheepdog.daemon.recovery.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.records.notes import Notes, Progress
+from sheepdog.daemon.recovery.records.versions import StaleIndex, VersionReader
+from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.recovery.state import Replicas
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
 from sheepdog.daemon.recovery.unproven import UnprovenReplicas
-from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState

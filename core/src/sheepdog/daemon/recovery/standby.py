@@ -11,8 +11,8 @@ the epoch ``Progress.retired``. So a node that restarts can mark them stale.
 from __future__ import annotations
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.block_record import WHOLE, Changes, add_changes
 from sheepdog.daemon.recovery.decide.validity import can_stand_by, index_on, standby_lasts
+from sheepdog.daemon.recovery.records.block_record import WHOLE, Changes, add_changes
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring

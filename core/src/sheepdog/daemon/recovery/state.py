@@ -72,7 +72,7 @@ class Replicas:
 
     @property
     def follows(self) -> bool:
-        """Whether the node has standby shards, and can go on applying their changes."""
+        """Whether the node has standby shards, and can continue to apply their changes."""
         return bool(self._standby) and self.now in (STANDBY, RETURNING)
 
     @property
@@ -88,7 +88,7 @@ class Replicas:
     def doubt(self, unchecked: Callable[[ShardKey], bool] | None) -> None:
         """:param unchecked: says which shards wait for a check against earlier rings; ``None`` if none does."""
         self._unchecked = unchecked
-        self._settle("shards may have missed an epoch" if unchecked else "all shards are checked")
+        self._derive("shards may have missed an epoch" if unchecked else "all shards are checked")
 
     def enter(self) -> None:
         """The node takes part in the current epoch with its disks."""
@@ -107,9 +107,9 @@ class Replicas:
     def end_standby(self) -> None:
         """The standby shards are current or stale now."""
         self._standby.end()
-        self._settle("the standby has ended")
+        self._derive("the standby has ended")
 
-    def _settle(self, why: str) -> None:
+    def _derive(self, why: str) -> None:
         stays = self.now in OUTSIDE or self._standby
         self.move(self.now if stays else UNCHECKED if self._unchecked else SERVING, why)
 

@@ -22,8 +22,8 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.contracts.store_interfaces import Integrity
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.recovery.transfer.fetch import indexes
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError, StoreDeviceError

@@ -11,7 +11,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict
-from sheepdog.daemon.recovery.asking import require_checked
+from sheepdog.daemon.recovery.transfer.asking import require_checked
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards

@@ -7,7 +7,7 @@ use of the object's write queue.
 Checksums decide which replica is right, or else the majority does. For erasure-coded shards, checksums and their
 consistency decide (``verdicts``). A shard that is known to be wrong is never copied, and if no right one can be
 determined, nothing is changed. If too few shards are intact as a whole, a thin cluster repairs them by block
-(``recovery.salvage``).
+(``recovery.transfer.salvage``).
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ A change passes these layers from the top:
   erasure-coded shard, so that it can be rolled back (``undo_memory``). It appends to a ``journal``.
 
 Two kinds of marks occur here. Recovery's *marks* name the objects whose replicas may differ after a crash, and must be
-durable before the data is (``recovery.notes``). A primary's *low-water mark* says which of its changes are complete.
-An *exchange* replaces the whole content of a shard with a staged one, and keeps the old content for a rollback.
+durable before the data is (``recovery.records.notes``). A primary's *low-water mark* says which of its changes are
+complete. An *exchange* replaces the whole content of a shard with a staged one, and keeps the old content for a
+rollback.
 """

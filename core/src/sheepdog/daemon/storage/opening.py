@@ -63,7 +63,7 @@ class LocalStores:
 
         :param disk_config: the config in ``storedir``, or ``None`` before the first format.
         :param started_ns: now, since 1970. Files that another program has changed until now lose their checksums.
-        :param mark: durably marks objects whose replicas may differ after a crash (``recovery.notes``).
+        :param mark: durably marks objects whose replicas may differ after a crash (``recovery.records.notes``).
         :param before_loss: as in ``StoreOptions``, and so is ``log_torn``.
         :raises ConfigError: the disks cannot be used, a log cannot be read, or ``before_loss`` has refused.
         """

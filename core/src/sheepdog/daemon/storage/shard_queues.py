@@ -78,7 +78,7 @@ class ShardQueues:
         self._queues: dict[ShardKey, deque[Callable[[], None]]] = {}
         self.touched = TouchedShards()
         self.changed: set[int] = set()
-        """The objects of which a change has begun. ``recovery.change_record`` empties this."""
+        """The objects of which a change has begun. ``recovery.records.change_record`` empties this."""
         self.written: list[tuple[int, int, int]] | None = None
         """While it is a list, writes and discards go there in place of ``changed``, with their offset and length.
 

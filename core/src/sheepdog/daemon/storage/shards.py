@@ -39,7 +39,7 @@ REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
 class RecoveryNotes(Protocol):
-    """What recovery records about the shards of this node (``recovery.notes``)."""
+    """What recovery records about the shards of this node (``recovery.records.notes``)."""
 
     @property
     def removed(self) -> Container[int]:

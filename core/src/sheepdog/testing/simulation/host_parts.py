@@ -10,7 +10,7 @@ from typing import TypeVar
 import trio
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.recovery.notes import Notes, Progress
+from sheepdog.daemon.recovery.records.notes import Notes, Progress
 from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord

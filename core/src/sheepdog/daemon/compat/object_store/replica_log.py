@@ -5,9 +5,9 @@ that are waiting, instead of one for each object. A larger write bypasses the lo
 itself is flushed. If the log has earlier changes of that replica, an entry cancels their replay after the flush.
 Replicas are not logged with ``-n``, nor if a disk is on another file system than the log.
 
-An object's mark (``recovery.notes``) must be durable before its change is, or the replicas could stay different after a
-power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks their objects. So a
-commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas always does.
+An object's mark (``recovery.records.notes``) must be durable before its change is, or the replicas could stay different
+after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks their objects.
+So a commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas always does.
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class _Walk:
         return is_open
 
     def _gives_up_writes(self, epoch: int, absent: Set[NodeId]) -> bool:
-        """Whether the walk goes on beyond an epoch in which the object may have changed."""
+        """Whether the walk continues beyond an epoch in which the object may have changed."""
         found = self._found
         if found.silent:
             return False

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from sheepdog.daemon.identity import LEFT
-from sheepdog.daemon.recovery.notes import Progress, read_marks, read_progress
+from sheepdog.daemon.recovery.records.notes import Progress, read_marks, read_progress
 from sheepdog.daemon.storage.offline.node import StoppedNode
 from sheepdog.errors import ConfigError
 from sheepdog.model.epochs import EpochRecord

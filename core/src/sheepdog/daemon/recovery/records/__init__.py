@@ -1,0 +1,1 @@
+"""What has changed, by object and by block, and which versions this node has."""

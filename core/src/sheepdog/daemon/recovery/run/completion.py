@@ -1,0 +1,182 @@
+"""The background task of recovery, and its last phase, which declares the epoch clean when all have finished."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+import anyio
+
+from sheepdog.daemon.recovery.run.deferral import Deferral
+from sheepdog.daemon.recovery.run.fetch_loop import FetchLoop
+from sheepdog.daemon.recovery.run.lister import LIST_RETRY_S
+from sheepdog.daemon.recovery.run.planner import Planner
+from sheepdog.daemon.recovery.run.purge import Purger
+from sheepdog.daemon.recovery.run.returning import SavedProgress
+from sheepdog.daemon.recovery.run.run_state import NOTIFYING, RECOVERING, Causes, RunState
+from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.errors import SheepdogError, StoreDeviceError
+from sheepdog.model.node import NodeId
+
+logger = logging.getLogger(__name__)
+RETRY_S = 0.5
+
+
+@dataclass(eq=False, repr=False)
+class Completion(Part):
+    """Ends the recovery of one node, and tracks which members have ended theirs.
+
+    :param _announce: broadcasts that this node has finished the recovery of an epoch.
+    :param _sweep: schedules the removal of what deleted volumes have left behind.
+    :param _became_clean: is called with each epoch that becomes clean.
+    """
+
+    _causes: Causes
+    _run: RunState
+    _saved: SavedProgress
+    _planner: Planner
+    _missing: Missing
+    _deferral: Deferral
+    _marker: StaleMarker
+    _purger: Purger
+    _announce: Callable[[int], Awaitable[None]]
+    _sweep: Callable[[], None]
+    _became_clean: Callable[[int], None]
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._finished: dict[int, set[NodeId]] = {}  # by epoch
+
+    @property
+    def is_filled(self) -> bool:
+        """Whether all members have announced that they are ready for the end of the kept ring."""
+        done, members = self._finished.get(self._state.epoch, ()), self._state.ring.nodes
+        return len(done) >= len(members) and all(member.id in done for member in members)
+
+    async def finish(self) -> bool:
+        """Ends a recovery that has nothing left to fetch. False means that more shards were listed."""
+        causes, missing, shared = self._causes, self._missing, self._shared
+        if await self._planner.more_misplaced():
+            return False
+        epoch = self._state.epoch
+        again = shared.progress.clean_epoch == epoch
+        await self._planner.note_cramped()
+        if causes.replaced():
+            return True
+        if missing.in_vain:
+            logger.warning("keeping the stale objects; objects missing: %d", len(missing.in_vain))
+        elif not await self._await_resyncs():
+            return True
+        else:
+            self._run.phase = NOTIFYING
+            try:
+                await self._announce(epoch)
+            except SheepdogError as error:
+                logger.warning("completion of recovery could not be announced: %s", error)
+        if causes.replaced():
+            return True
+        self._run.active = shared.wildcard = False
+        if not missing.in_vain:
+            causes.doubts_over = causes.doubts_listed
+            if shared.progress.clean_epoch == self._state.epoch:
+                self.purge_soon(again)
+        elif self._run.deleted_meanwhile:
+            self._sweep()
+        return True
+
+    async def _await_resyncs(self) -> bool:
+        """Waits for the resync of the objects that a crash may have left divergent. False if replaced meanwhile."""
+        divergent = self._shared.divergent
+        while divergent.cautious and len(divergent.oids) > len(divergent.hopeless):
+            await anyio.sleep(LIST_RETRY_S)
+            if self._causes.replaced():
+                return False
+        return True
+
+    def completed(self, epoch: int, node: NodeId) -> None:
+        """Records that ``node`` has finished ``epoch``. When all members have, the stale shards are purged."""
+        done = self._finished.setdefault(epoch, set())
+        state, shared = self._state, self._shared
+        if node in done or epoch == shared.progress.clean_epoch:
+            self._causes.doubts += 1  # it has recovered again, and may have found objects that others lack
+        done.add(node)
+        if epoch != state.epoch or not self.is_filled:
+            return
+        if state.ring.vacancies.kept:
+            return  # its objects may lack replicas, so it never becomes clean
+        self.clear()
+        self._marker.handed = {}
+        logger.info("all nodes are recovered, epoch %d", epoch)
+        again = shared.progress.clean_epoch == epoch
+        shared.progress.clean_epoch = epoch
+        shared.progress.learn({member.text: epoch for member in state.ring.present})
+        shared.divergent.trust()
+        self._became_clean(epoch)
+        if not self._run.active:
+            self.purge_soon(again)
+        self._saved.end_doubt()
+
+    def clear(self) -> None:
+        """Forgets what matters only until an epoch is clean: who has finished, who is absent, and what was removed."""
+        self._finished = {}
+        self._deferral.clear()
+        self._shared.notes.forget_removals()
+
+    def purge_soon(self, again: bool) -> None:
+        """:param again: the epoch was clean before, so members without a new cause to recover announce nothing."""
+        assert self._shared.progress.clean_epoch == self._state.epoch, "a member may still need the stale shards"
+        if self._shared.has_disks:
+            self._spawn(self._purger.purge, self._shared.generation, again)
+        self._sweep()  # for volumes that were deleted before or during the recovery
+
+
+@dataclass(eq=False, repr=False)
+class Runner(Part):
+    """Runs the recoveries of one node, one at a time."""
+
+    _causes: Causes
+    _run: RunState
+    _planner: Planner
+    _fetch_loop: FetchLoop
+    _completion: Completion
+    _missing: Missing
+
+    async def run(self) -> None:
+        """Recovers whenever there is a cause, until cancelled."""
+        causes = self._causes
+        while True:
+            if causes.pending is None:
+                await causes.wait()
+            causes.rearm()
+            while causes.pending is not None:
+                cause, causes.pending = causes.pending, None
+                if not await self._try(partial(self._planner.prepare, cause)):
+                    await anyio.sleep(RETRY_S)
+                    if not causes.replaced():
+                        causes.pending = cause
+            if self._run.active and self._run.phase == RECOVERING:
+                await self._fetch_loop.fetch_all()
+                if not causes.replaced() and not self._missing.todo and not await self._try(self._completion.finish):
+                    causes.wake()
+
+    async def open_gate(self, marker: StaleMarker) -> None:
+        """Checks the store if ``run`` is late, because the replaced recovery may be waiting for a gated shard."""
+        await anyio.sleep(RETRY_S)
+        while (cause := self._causes.pending) is not None and marker.blocks:
+            await self._try(partial(self._planner.check_store, cause.lifted))
+            await anyio.sleep(RETRY_S)
+
+    async def _try(self, step: Callable[[], Awaitable[bool | None]]) -> bool:
+        """The result of ``step()``, or False after an error, which this method handles as far as it can."""
+        try:
+            return bool(await step())
+        except StoreDeviceError as error:
+            await self._writer.disk_failed(error)
+        except SheepdogError as error:
+            logger.warning("recovery will retry: %s", error)
+            await anyio.sleep(RETRY_S)
+        return False

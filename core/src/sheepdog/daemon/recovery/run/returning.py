@@ -1,0 +1,224 @@
+"""Prepares the shards and the saved progress of a node that has been absent, or has lost data, before it serves."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+
+import anyio
+
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.recovery.records.change_sources import changed_in_absence
+from sheepdog.daemon.recovery.records.notes import Progress
+from sheepdog.daemon.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.state import ABSENT, EMPTIED, RETURNING
+from sheepdog.daemon.recovery.transfer.fetch import RingOf
+from sheepdog.errors import SheepdogError, StoreDeviceError
+from sheepdog.model.ids import is_data
+from sheepdog.model.node import Node
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 0.5
+
+
+@dataclass(eq=False, repr=False)
+class Returning(Part):
+    """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``.
+
+    :param _ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
+    """
+
+    _marker: StaleMarker
+    _catch_up: CatchUp
+    _ring_of: RingOf
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.lossy_before: int | None = None
+        """``Progress.lossy`` before a whole disk was given up in this absence, which does not affect the others."""
+
+    async def retire_all(self, epoch: int, why: str = "its directory may lack writes") -> None:
+        self._shared.replicas.move(EMPTIED, why)
+        await self._retire(StaleMarker.retire_all, epoch)
+
+    async def retire_outdated(self, epoch: int, members: Sequence[Node], joined: int = 0) -> None:
+        had_standby = bool(self._shared.notes.progress.standby)
+        if not joined and (had_standby or self._unchecked(epoch)):
+            return  # the volume table is needed to tell what belonged here, and it comes with the join
+        state, shared, missed = self._state, self._shared, None
+        # A node that does not flush its writes may have lost any of them.
+        is_sound = not shared.is_gateway and state.thin and self._shards.durable and not had_standby
+        if is_sound and shared.replicas.now is not EMPTIED:
+            lossy = shared.notes.progress.lossy if self.lossy_before is None else self.lossy_before
+            missed = await changed_in_absence(
+                self._ask, shared, state.me, members, last=epoch, joined=joined, lossy=lossy
+            )
+        if missed is None:
+            await self.retire_all(epoch, "no records tell which shards have changed")
+            return
+        count = sum(bits.bit_count() for bits in missed.changed.values())
+        logger.info("objects that may have changed since epoch %d: %d", epoch, count)
+        shared.replicas.move(RETURNING, "the records name the shards that have changed")
+
+        def is_kept(key: ShardKey) -> bool:
+            if joined:
+                return shared.standby.can_hold(key, missed.zones)
+            # The redundancies of the volumes come with the join.
+            return bool(missed.zones) and is_data(key.oid) and (key.index == REPLICA or missed.is_coded)
+
+        async def retire(marker: StaleMarker, valid: int) -> None:
+            await marker.retire_changed(missed.changed, valid, is_kept)
+            if missed.zones and joined:
+                recent = [*shared.notes.recall(), *shared.divergent.recent()]
+                self._catch_up.keep(valid, missed.since, recent, missed.zones)
+
+        await self._retire(retire, epoch)
+
+    async def note_retired(self, epoch: int) -> None:
+        noted = self._shared.notes.progress
+        is_new = noted.retired != epoch or noted.lowered or noted.standby
+        if (
+            self._shared.replicas.is_sifted
+            and noted.ctime == self._state.ctime
+            and is_new
+            and not self._state.lacks_disks
+        ):
+            noted.retired, noted.lowered = epoch, []
+            await self._executor.run(self._shared.notes.save)
+
+    def _unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
+        """The epochs before ``last`` in which a live shard may have missed changes, although it belonged here later."""
+        noted = self._shared.notes.progress
+        known = noted.retired and noted.ctime == self._state.ctime
+        return [one for one in noted.unchecked(last) if one[0] < last] if known else []
+
+    async def _retire(self, retire: Callable[[StaleMarker, int], Awaitable[None]], epoch: int) -> None:
+        self._shared.generation += 1
+        if self._shared.is_gateway:
+            return
+        self._marker.clear()
+        epoch = await self._surely_valid(epoch)
+        unchecked = self._unchecked(epoch)
+        rings = [(one, ring, lowered) for one, lowered in unchecked if (ring := await self._ring_of(one)) is not None]
+        while True:
+            try:
+                await self._catch_up.give_up()
+                await self._marker.retire_unchecked(rings)
+                return await retire(self._marker, epoch)
+            except StoreDeviceError as error:
+                await self._writer.disk_failed(error)
+            except SheepdogError as error:
+                logger.warning("cannot mark objects stale, will retry: %s", error)
+                await anyio.sleep(RETRY_S)
+
+    async def _surely_valid(self, epoch: int) -> int:
+        """``epoch``, or the last one that the live shards were checked against if this node has a new address.
+
+        In that case the rings no longer show what belonged to it.
+        """
+        noted = self._shared.notes.progress
+        if noted.ctime != self._state.ctime or not 0 < noted.retired < epoch:
+            return epoch
+        ring = await self._ring_of(epoch)
+        moved = ring is not None and all(node.id != self._state.me.id for node in ring.nodes)
+        return noted.retired if moved else epoch
+
+
+@dataclass(eq=False, repr=False)
+class SavedProgress(Part):
+    """Loads, resets and saves the ``Progress`` of one node."""
+
+    _returning: Returning
+    _marker: StaleMarker
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.started = False
+        """``start`` or ``reset`` has run."""
+
+    def start(self, *, crashed: bool = True) -> None:
+        """Resumes from the saved state of an earlier process, if that belongs to this cluster."""
+        self.started = True
+        state, shared = self._state, self._shared
+        noted = shared.notes.progress
+        if noted.ctime != state.ctime:
+            shared.progress = shared.notes.progress = Progress(ctime=state.ctime, disabled=state.recovery_disabled)
+            shared.notes.forget_removals()
+            self.record_disks()
+            return
+        shared.progress = noted
+        if state.lacks_disks:
+            return  # the rest is for the time when they are back
+        if noted.retired and not shared.replicas.is_sifted and shared.has_disks:
+            # The earlier process may have ended before it checked the store against some epochs.
+            self._marker.missed(noted.unchecked(state.epoch))
+        self.record_disks()
+        noted.unproven = noted.unproven and not shared.replicas.is_sifted
+        self._unproven.doubt_all(noted.unproven)
+        if crashed and not shared.replicas.is_sifted:
+            marked = shared.notes.recall()
+            shared.divergent.be_cautious(marked)
+            if marked:
+                logger.info("objects whose replicas may differ: %d", len(marked))
+
+    def reset(self) -> None:
+        """Starts with the progress of a cluster that was just formatted."""
+        self.started = True
+        shared = self._shared
+        shared.progress = shared.notes.progress = Progress(ctime=self._state.ctime, clean_epoch=1, retired=1)
+        self.record_disks()
+        self.end_doubt()
+
+    def end_doubt(self) -> None:
+        """Records that no replica is unproven, and saves the progress in the background."""
+        self._shared.progress.unproven = False
+        self._unproven.doubt_all(False)
+        self.save_soon()
+
+    def save_soon(self) -> None:
+        """Saves the progress in the background."""
+        self._spawn(self._shared.save)
+
+    def record_disks(self, drained: str = "") -> None:
+        """Records the disks. If a former one is gone, the lack of a shard here proves nothing up to this epoch.
+
+        :param drained: a disk that had no shard when it was removed.
+        """
+        if not self._shared.has_disks:
+            return
+        progress, disks = self._shared.progress, list(self._shards.store.weights())
+        gone = sorted(set(progress.disks).difference(disks, [drained]))
+        if gone:
+            logger.warning("disks that were in use are missing: %s", ", ".join(gone))
+            progress.lossy = self._state.epoch
+        if disks != progress.disks:
+            progress.disks = disks
+            self.save_soon()
+
+    async def data_lost(self, epoch: int) -> None:
+        """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
+        self._returning.lossy_before = None
+        await self._lost(epoch)
+
+    async def disks_given_up(self, epoch: int, paths: Collection[str]) -> None:
+        """As ``data_lost``, on a node that lacks its disks, for those that it will do without."""
+        progress, returning = self._shared.notes.progress, self._returning
+        if returning.lossy_before is None:
+            returning.lossy_before = progress.lossy
+        progress.disks = [path for path in progress.disks if path not in paths]
+        await self._lost(epoch)
+
+    async def _lost(self, epoch: int) -> None:
+        notes = self._shared.notes
+        if notes.progress.ctime != self._state.ctime:
+            if self._shared.replicas.now is ABSENT:
+                self._shared.replicas.move(RETURNING, "it has no shards of this cluster")
+            notes.progress = Progress(ctime=self._state.ctime)
+            notes.forget_removals()
+        notes.progress.lossy = max(notes.progress.lossy, epoch)
+        await self._executor.run(notes.save)
+        self._index.forget()

@@ -1,0 +1,1 @@
+"""Finds the blocks in which shards differ, fetches them, and applies the ``patch``."""

@@ -1,0 +1,251 @@
+"""Puts an object together block by block, if too few of its shards are intact as a whole. Only thin clusters do so.
+
+A node lists the bad blocks of its shard, and the others are read as usual. For the bad ones, every member is asked for
+what it has at that place, in any version (``block_solver``). A block that cannot be determined stays bad in the new
+shards (``bad_blocks``), and the scrub tries it again when the members change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.objects.placement import Placement
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums
+from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery
+from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.transfer import bad_blocks
+from sheepdog.daemon.recovery.transfer.asking import NotUnderstood, require_checked
+from sheepdog.daemon.recovery.transfer.block_solver import checksums_of_row, solve
+from sheepdog.daemon.recovery.transfer.coded import shard_from
+from sheepdog.daemon.recovery.transfer.differences import runs_of
+from sheepdog.daemon.recovery.transfer.fetch import Finder, indexes
+from sheepdog.daemon.recovery.transfer.patch import Patch, placed
+from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
+from sheepdog.errors import RequestError, SheepdogError, TransportError
+from sheepdog.model.node import NodeId
+from sheepdog.wire.results import Result
+
+
+@dataclass(slots=True)
+class Shard:
+    """The content of a shard, with zeros in place of its bad blocks."""
+
+    index: int
+    content: Buffer
+    bad: BadBlocks = field(default_factory=dict)
+    verified: bool = True
+    reserved: bool = False
+
+    def block(self, number: int) -> Buffer:
+        return memoryview(self.content)[number << 12 :][:BLOCK_BYTES]
+
+    def pack(self) -> bytes:
+        """See ``bad_blocks.pack``."""
+        return bad_blocks.pack(self.content, self.bad, verified=self.verified, reserved=self.reserved)
+
+
+class Repair(NamedTuple):
+    """What the replica nodes of an object should get.
+
+    :param replacements: the shards that differ from what their nodes have, by position in the placement.
+    :param damaged: the number of shards that were missing or wrong.
+    :param incomplete: the number of those that still have bad blocks afterwards.
+    """
+
+    replacements: dict[int, Shard]
+    damaged: int
+    incomplete: int
+
+
+@dataclass(eq=False, repr=False)
+class Salvage(Part):
+    """Asks for and serves the blocks of damaged shards, on a node that has a store.
+
+    The methods that ask raise ``TransportError`` if a node does not answer, and OLD_NODE_VER in a new epoch.
+    """
+
+    _finder: Finder
+    _references: ReferenceChecker
+
+    def _is_usable(self, placement: Placement) -> bool:
+        by_block = placement.scheme.field_polynomial and not placement.shard_bytes & INSIDE
+        return self._state.thin and bool(placement.identical or by_block)
+
+    async def fetch(self, oid: int, placement: Placement) -> Shard | None:
+        """The replica that this node lacks, from damaged ones; ``None`` if none of them is known to be current."""
+        try:
+            sources = await self._search(oid, placement, skip_own=True) if self._is_usable(placement) else []
+        except NotUnderstood:
+            return None
+        return (await self._assemble(oid, placement, sources, [(sources[0].index, None)]))[0] if sources else None
+
+    async def plan(self, oid: int, placement: Placement) -> Repair | None:
+        """As ``fetch``, for all replica nodes. The caller is alone in the object's queue, with no change undecided."""
+        if not self._is_usable(placement):
+            return None
+        nodes, order = placement.replica_nodes, indexes(placement)
+        try:
+            answers = await each(
+                {
+                    at: partial(self._read, node, ShardKey(oid, order[at]), placement, LIVE)
+                    for at, node in enumerate(nodes)
+                }
+            )
+            present = [_shard(index, answers[at]) for at, index in enumerate(order)]
+            sources = [one for one in present if one is not None]
+            if len(sources) < placement.scheme.shards_to_read:
+                skip_own = present[nodes.index(self._state.me.id)] is None
+                sources = await self._search(oid, placement, skip_own=skip_own)
+        except NotUnderstood:
+            return None
+        if not sources:
+            return None
+        wanted = await self._assemble(oid, placement, sources, list(zip(order, present, strict=True)))
+        replacements = {
+            at: new
+            for at, (new, old) in enumerate(zip(wanted, present, strict=True))
+            if old is None or old.bad.keys() != new.bad.keys() or old.content != new.content
+        }
+        incomplete = {at for at, one in enumerate(wanted) if one.bad}
+        return Repair(replacements, len(incomplete.union(replacements)), len(incomplete))
+
+    async def _search(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
+        """As many shards of the newest version as are needed to read it, or none."""
+        answers: dict[tuple[NodeId, int], Answer] = {}
+
+        async def read(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
+            answer = answers[node, key.index] = await self._read(node, key, placement, older)
+            return answer
+
+        need = placement.scheme.shards_to_read
+        found = await self._finder.find(oid, placement, need, skip_own=skip_own, ask=read)
+        if len(found.parts) < need or not await self._references.again(oid, found.version):
+            return []
+        return [one for index, (node, _) in found.sources.items() if (one := _shard(index, answers[node, index]))]
+
+    async def _read(self, node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
+        """As ``Finder.ask``, but it also returns the good blocks of a corrupt shard.
+
+        :raises NotUnderstood: the node cannot list bad blocks, and so could not store any either.
+        """
+        listed = await self._query(node, BadBlocksQuery(self._state.epoch, key.oid, key.index, older))
+        size, version = messages.integer(listed, "size"), messages.integer(listed, "version")
+        changed = TransportError(f"oid={key.oid:016x} has changed on node {node.text} while it was read")
+        if not (bad := bad_blocks.unpack_list(listed.get("bad"), size)):
+            if (answer := await self._finder.ask(node, key, placement, older)).corrupt:
+                raise changed
+            return answer
+        runs = runs_of(set(range(block_count(size))).difference(bad), size)
+        if (data := (await self._finder.ask_ranges(node, key, placement, version, runs)).content) is None:
+            raise changed
+        content = Patch(size, placed(data, runs), base=lambda: bytearray(size)).content()
+        return Answer(content, version, vouched=bool(listed["verified"]), reserved=bool(listed["reserved"]), bad=bad)
+
+    async def _query(self, node: NodeId, query: BadBlocksQuery | BlocksQuery) -> Fields:
+        if query.epoch != self._state.epoch:
+            raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
+        try:
+            return await self._ask(node, query)
+        except SheepdogError as error:
+            if error.result == Result.INVALID_PARMS:
+                raise NotUnderstood(f"node {node.text} cannot repair by block") from error
+            raise TransportError(f"node {node.text} cannot send blocks of oid={query.oid:016x}: {error}") from error
+
+    async def _assemble(
+        self, oid: int, placement: Placement, sources: Sequence[Shard], targets: Sequence[tuple[int, Shard | None]]
+    ) -> list[Shard]:
+        """The best content for each target, which is a shard index and what its node has now.
+
+        :param sources: current shards, enough to read the object. Verified ones count first, and then the first ones.
+        """
+        scheme, ranked = placement.scheme, sorted(sources, key=lambda one: not one.verified)
+        base = ranked[: scheme.shards_to_read]
+        rows = {block: _row(block, ranked) for block in sorted({block for one in base for block in one.bad})}
+        open_rows = [block for block, (intact, _) in rows.items() if len(intact) < len(base)]
+        for first in range(0, len(open_rows), BLOCKS_MAX):
+            blocks = open_rows[first : first + BLOCKS_MAX]
+            for block, candidates in zip(blocks, await self._candidates(oid, placement, blocks), strict=True):
+                fitting = [pair for pair in candidates if len(pair[1]) == len(base[0].block(block))]
+                rows[block] = await self._executor.run(partial(solve, scheme, *rows[block], fitting)), rows[block][1]
+
+        def compute(index: int, present: Shard | None) -> Shard:
+            content, bad = bytearray(shard_from(scheme, {one.index: one.content for one in base}, index)), {}
+            for block, (certain, known) in rows.items():
+                place = memoryview(content)[block << 12 :][:BLOCK_BYTES]
+                if len(certain) >= len(base):
+                    place[:] = shard_from(scheme, certain, index)
+                elif index in certain:
+                    place[:] = certain[index]
+                elif present is not None and block not in present.bad and len(present.block(block)) == len(place):
+                    place[:] = present.block(block)  # it is unverified, and may be all that is left
+                else:
+                    place[:], bad[block] = bytes(len(place)), known
+            verified = all(one.verified for one in (*base, present) if one is not None)
+            return Shard(index, content, bad, verified, any(one.reserved for one in base))
+
+        return await self._executor.run(lambda: [compute(*target) for target in targets])
+
+    async def _candidates(self, oid: int, placement: Placement, blocks: list[int]) -> list[list[tuple[int, bytes]]]:
+        """For each of these blocks, what the members have there, with the shard index."""
+        query = BlocksQuery(self._state.epoch, oid, 0 if placement.identical else placement.copies, blocks)
+
+        async def ask(node: NodeId) -> list[tuple[int, list[bytes]]]:
+            try:
+                return list(messages.sequence(await self._query(node, query), "versions"))
+            except NotUnderstood:
+                return []
+
+        answers = await each({node.id: partial(ask, node.id) for node in self._state.ring.with_disks})
+        versions = [version for answer in answers.values() for version in answer]
+        return [[(index, its[at]) for index, its in versions] for at in range(len(blocks))]
+
+    # ---- answering
+
+    async def answer(self, query: BadBlocksQuery | BlocksQuery) -> Fields:
+        """:raises RequestError: AGAIN, this node is in another epoch."""
+        if not self._state.serving or query.epoch != self._state.epoch:
+            raise RequestError("the members are changing", result=Result.AGAIN)
+        if isinstance(query, BlocksQuery):
+            return {"versions": await self._executor.run(partial(self._read_versions, query))}
+        require_checked(self._shards, key := ShardKey(query.oid, query.index))
+        return await self._executor.run(partial(self._list_bad_blocks, key, query.since))
+
+    def _list_bad_blocks(self, key: ShardKey, since: int) -> Fields:
+        found, version = self._reader.read_bad_blocks(key, since)
+        size, bad = found or (0, {})
+        return {
+            "version": version, "size": size, "bad": bad_blocks.pack_list(bad),
+            "verified": bool(bad) and self._reader.vouched(key, version, 0, size),
+            "reserved": bool(bad) and self._reader.reserved(key, version),
+        }  # fmt: skip
+
+    def _read_versions(self, query: BlocksQuery) -> list[tuple[int, list[bytes]]]:
+        keys = [ShardKey(query.oid, index) for index in range(query.shards)] or [ShardKey(query.oid)]
+        return [
+            (key.index, blocks)
+            for key in keys
+            for epoch in (None, *self._index.epochs(key))
+            if (blocks := bad_blocks.read_blocks(self._shards.store, key, epoch, query.blocks))
+        ]
+
+
+def _shard(index: int, answer: Answer) -> Shard | None:
+    return None if answer.content is None else Shard(index, answer.content, answer.bad, answer.vouched, answer.reserved)
+
+
+def _row(block: int, shards: Sequence[Shard]) -> tuple[Mapping[int, Buffer], Checksums]:
+    """The good blocks of a row, and its checksums. An unverified replica has to match those of a corrupt one."""
+    bad = [(one.index, one.bad[block]) for one in shards if block in one.bad]
+    intact: dict[int, Buffer] = {}
+    for one in shards:
+        if block not in one.bad and (one.verified or one.index not in dict(bad)):
+            intact.setdefault(one.index, one.block(block))
+    return intact, checksums_of_row(intact, bad)
