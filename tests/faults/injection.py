@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from sheepdog.testing.processes.network import Packets
 
 from .availability import CLEAN_STOP_LIMIT_S, KILL_LIMIT_S, STALL_LIMIT_S
-from .clock import now
+from .clock import NEVER, now
 from .hosts import DATA_PORT, RAFT_PORT, Hosts
 
 DURATION_S = (2.0, 30.0)
@@ -102,6 +102,17 @@ def _during_recovery(hosts: Hosts, step: Step) -> None:
     FAULTS[name].inject(hosts, Step(name, victim, victim, step.seconds / 2))
 
 
+def _reboot_two(hosts: Hosts, step: Step) -> None:
+    """The second host leaves before the first is back, and returns first or last."""
+    chance = step.random()
+    hosts.stop(step.victim)
+    time.sleep(chance.choice((0, step.seconds / 2)))
+    hosts.stop(step.other)
+    for host in chance.sample((step.victim, step.other), 2):
+        time.sleep(step.seconds / 2)
+        hosts.start(host)
+
+
 def _kill_everybody(hosts: Hosts, _: Step) -> None:
     hosts.stop(*hosts.all)
     for host in hosts.all:
@@ -147,6 +158,7 @@ FAULTS: dict[str, Fault] = {
     "disk": Fault(_pull_disk, lambda *_: ()),
     "diskhang": Fault(_hang_disk, lambda *_: ()),
     "recovery": Fault(_during_recovery, _pair, failures=2),
+    "two": Fault(_reboot_two, _pair, limit_s=NEVER, failures=2),
     "everybody": Fault(_kill_everybody, lambda hosts, _: hosts.all),
 }
 

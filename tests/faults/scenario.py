@@ -95,7 +95,7 @@ class _Scenario:
         time.sleep(HEALTH_POLL_S)
         healthy = self._wait_healthy(name) and self._wait_working(name)
         say(f"  {'healthy' if healthy else 'still not healthy'} after {now() - removed:.0f} s")
-        # With more failures than the redundancy covers, data is unavailable: guests may wait, or get errors.
+        # With more failures than the redundancy covers, data is unavailable: guests wait, but get no errors.
         limit_s = fault.limit_s if fault.failures <= self._failures_max else NEVER
         self._windows.append(Window(f"fault {len(self._windows) + 1}, {name}", start, now(), affected, limit_s))
         return healthy
@@ -151,7 +151,7 @@ class _Scenario:
             if guests := [outcome for outcome in found if outcome.request.kind is not Kind.IMAGE]:
                 longest_s = max(outcome.wait_s for outcome in guests)
                 say(f"{fault}: longest wait {longest_s:.2f} s; longest {guests[0].timing()}")
-            failed = [outcome.request for outcome in found if outcome.request.error and outcome.limit_s != NEVER]
+            failed = [outcome.request for outcome in found if outcome.request.error]
             if failed:
                 yield _finding(f"{fault}: guests on healthy hosts got errors", sorted(failed, key=lambda one: one.end))
             if slow := [f"{outcome.request}\n  {outcome.timing()}" for outcome in found if outcome.too_slow]:

@@ -30,6 +30,7 @@ SHORT_STEPS = (
     Step("dataport", 2, 0, 12.0),
     Step("stop", 1, 0, 12.0),
     Step("disk", 1, 0, 12.0),
+    Step("diskhang", 1, 0, 12.0),
     Step("partial", 0, 2, 12.0),
     Step("everybody", 0, 1, 0.0),
 )

@@ -67,6 +67,7 @@ CASES = [
         "killed_cache", ["rule: a cached write outlives its process"],
         hosts=TWO, redundancies=("2",), faults=("kill",), volume=WRITE_BACK, rounds=2,
     ),
+    case("reboots", ["a guest waits for a host"], hosts=(PLAIN,) * 5, redundancies=("2:1", "2"), faults=("reboots",)),
     case("encrypted", ["volume encrypted"], hosts=TWO, redundancies=("2",), faults=("kill",), volume=ENCRYPTED),
     case(
         "lost_disk", ["a node runs without its disks", "a node uses its disks again"],
@@ -187,13 +188,12 @@ def test_every_hunt_has_every_shape():
 
 
 def test_the_only_current_replica_is_not_damaged():
-    """If the only voter is cut off, it drops the other host. Damage then must wait, but errors are not excused."""
+    """If the only voter is cut off, it drops the other host. Damage then must wait."""
     hosts = [SimpleNamespace(name=name, layout=PLAIN) for name in ("h0", "h1")]
     world = SimpleNamespace(plan=Plan.draw(0, redundancies=("2",)), hosts=hosts, members=lambda: hosts, voters=1)
     world.exposed, world.damaged, world.bystanders = {"h0"}, set(), limits.bystanders(world, hosts[0], "cut_off")
 
     assert not limits.may_expose(world, {"h0"}, damage=True)
-    assert not limits.excuses_errors(world)
     assert not limits.bystanders(world, hosts[1], "cut_off")
 
 

@@ -54,6 +54,12 @@ class SheepdogError(Exception):
     unwritten: int = 0
     """The id of the object that could not be written, if that was the cause."""
 
+    objects: tuple[int, ...] = ()
+    """The ids of the objects that the failed request needed, if they are known (since API 1.5)."""
+
+    absent: str = ""
+    """Names the hosts or disks that are away and may have the data. The message ends with it (since API 1.5)."""
+
 
 class ConfigError(SheepdogError):
     """What the operator asked for cannot be done; the message says what to change."""

@@ -99,6 +99,24 @@ class Faults(DiskErrors, LostDisks):
             self.world.note(f"{one.name} has power")
             one.restore_power()
 
+    def reboots(self, host):
+        """Any number of hosts leave at once or in turn, however few failures the volumes tolerate."""
+        world, chance = self.world, self.random
+        others = [one for one in world.members() if one is not host]
+        count = chance.choice((1, chance.randint(1, max(1, len(others)))))
+        hosts = [host, *chance.sample(others, min(count, len(others)))]
+        world.reckless = True
+        if not limits.may_expose(world, {one.name for one in hosts}, damage=False):
+            return
+        world.exposed |= {one.name for one in hosts}
+
+        def reboot(own, one):
+            sleep(own.choice((0, 0, 0.2, 2)))
+            getattr(Faults(world, own), own.choice(("kill", "kill", "terminate", "power_cut")))(one)
+
+        for thread in [world.operator.spawn(reboot, world.random(chance.random()), one) for one in hosts]:
+            thread.join()
+
     def _hold(self, nodes):
         for node in nodes:
             node.held += 1

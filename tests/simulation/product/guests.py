@@ -159,8 +159,7 @@ class Client:
         elif code == nbd.IO_ERROR and _flushes(request) and limits.excuses_lost_writes(self.world, self.image):
             kernel.marks["a flush reports lost writes"] += 1
         else:
-            assert limits.excuses_errors(self.world), f"{what} of {self.image.export}"
-            kernel.marks["a guest gets an excused error"] += 1
+            raise AssertionError(f"{what} of {self.image.export}")
 
     def _check(self, where, request, data, began):
         try:

@@ -6,8 +6,8 @@ and serve all data.
 
 What no release can promise:
 
-* With more exposed hosts than the redundancy tolerates, guests may get errors until those hosts are back. An outage of
-  all hosts at once exposes none.
+* With more exposed hosts than the redundancy tolerates, guests wait until those hosts are back. They get no error. An
+  outage of all hosts at once exposes none.
 * If the network separates two hosts, the cluster may drop the one without the fault, and the other then has the only
   current replica. That excuses no error, but such a *bystander* counts as exposed when damage is drawn with it.
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
@@ -52,10 +52,6 @@ def may_expose(world, hosts, *, damage, others=frozenset()):
     if damage or world.lacks_files:
         return len(world.exposed | hosts | world.bystanders | others) <= world.plan.tolerance
     return exposed <= world.plan.tolerance or world.reckless
-
-
-def excuses_errors(world):
-    return len(world.exposed) > world.plan.tolerance
 
 
 def excuses_lost_writes(world, image):

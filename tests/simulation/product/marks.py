@@ -36,6 +36,7 @@ LOGGED = {
     "an epoch has a kept ring": r"replicas stay on",
     "a kept ring ends": r"the vacancies of epoch",
     "standby replicas are given up": r"the standby shards may have missed",
+    "a guest waits for a host": r"a guest waits; ",
     "a node steps aside": r"steps aside:",
     "a sick node returns": r"returns to service",
     "a voter cannot write": r"this voter stops responding",

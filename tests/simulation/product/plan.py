@@ -21,7 +21,7 @@ SHAPES = (
 FAULTS = {
     "power_cut": 5, "outage": 3, "kill": 4, "terminate": 1, "pause": 1, "block_port": 4, "cut_off": 2, "slow_disk": 2,
     "hanging_disk": 2, "full_disk": 2, "bad_bits": 3, "missing_files": 3, "wrong_clock": 2, "lost_disk": 5,
-    "bad_sectors": 4, "read_errors": 2, "short_reads": 1, "failing_writes": 3, "bad_last_record": 1,
+    "bad_sectors": 4, "read_errors": 2, "short_reads": 1, "failing_writes": 3, "bad_last_record": 1, "reboots": 4,
 }  # fmt: skip
 COMMANDS = {
     "snapshot": 6, "clone": 3, "create": 1, "delete": 1, "delete_snapshot": 2, "resize": 2, "roll_back": 2, "move": 1,

@@ -112,8 +112,9 @@ def reporting(
 
 
 def classic_words(error: SheepdogError) -> str:
-    """What the original dog prints for an error."""
-    return describe(Result.EIO if isinstance(error, TransportError | ProtocolError) else error.result)
+    """What the original dog prints for an error. In a thin cluster, it also names the hosts that are missing."""
+    words = describe(Result.EIO if isinstance(error, TransportError | ProtocolError) else error.result)
+    return f"{words}; {error.absent}" if error.absent else words
 
 
 def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  # Any: CBOR values

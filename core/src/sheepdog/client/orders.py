@@ -64,7 +64,7 @@ def order(
         raise ProtocolError("the response to a management command is not a map")
     if "result" in answer:
         refusal = OrderRefused(str(answer.get("why", "")), result=int(answer["result"]))
-        refusal.unwritten = int(answer.get("unwritten", 0))
+        refusal.unwritten, refusal.absent = int(answer.get("unwritten", 0)), str(answer.get("absent", ""))
         raise refusal from (unwritten(refusal.unwritten, refusal.result) if refusal.unwritten else None)
     return answer
 

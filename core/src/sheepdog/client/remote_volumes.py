@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sheepdog.client import admin, orders, volume
+from sheepdog.client.absence import explained
 from sheepdog.client.connection import Buffer, Connection, Response, format_address, open_socket
 from sheepdog.client.gateways import Gateways
 from sheepdog.client.headers import VolumeHeader, volume_headers
@@ -318,7 +319,8 @@ class OpenVolume(RemoteVolume):
         """
         response = self._gateways.insist(lambda: self._attempt(action, fields))
         if response.result:
-            raise error_for(response.result)
+            error = error_for(response.result)
+            raise error if action is Action.FLUSH else explained(self._gateways.call, error)
         return response
 
     def _attempt(self, action: Action, fields: dict[str, Any]) -> Response:  # Any: as above

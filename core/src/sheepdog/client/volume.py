@@ -23,7 +23,7 @@ from sheepdog.model.ids import data_oid, format_oid, inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, REFS_OFFSET, InodeHeader, name_field
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.remote_volumes import AS_STORED, FIELD_BYTES, OPEN_VOLUME, OPENED, READ_ONLY, Action
-from sheepdog.wire.results import Result, describe, error_for
+from sheepdog.wire.results import LACKS_DATA, Result, describe, error_for
 
 # Released names of what ``sheepdog.wire`` declares.
 # old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
@@ -64,7 +64,16 @@ class ObjectWriteError(RequestError):
 
 def unwritten(oid: int, result: int) -> ObjectWriteError:
     """The error for an object that a sheep could not write, with the reason that ``result`` stands for."""
-    return ObjectWriteError(f"Failed to write object {format_oid(oid)}: {describe(result)}", result=result)
+    error = ObjectWriteError(f"Failed to write object {format_oid(oid)}: {describe(result)}", result=result)
+    error.objects = (oid,)
+    return error
+
+
+def _explain(call: Call, error: RequestError) -> None:
+    if error.result in LACKS_DATA:
+        from sheepdog.client.absence import explained  # with the model of health, it would slow down the start of dog
+
+        explained(call, error)
 
 
 class OpenError(RequestError):
@@ -131,11 +140,13 @@ def open_vdi(
             raise error_for(Result.NO_TAG if snap_id or tag else Result.NO_VDI)
         return inode
     except RequestError as error:
-        raise OpenError(
+        failure = OpenError(
             f"Failed to open VDI {os.fsdecode(name)} (snapshot id: {snap_id} snapshot tag: {os.fsdecode(tag)}): "
             f"{error_text(error)}",
             result=error.result,
-        ) from error
+        )
+        _explain(call, failure)
+        raise failure from error
 
 
 def error_text(error: RequestError) -> str:
@@ -213,7 +224,9 @@ def read_object(call: Call, oid: int, length: int, *, offset: int = 0, direct: b
 def bytes_read(response: Response, oid: int, length: int) -> bytearray:
     """Returns the data of a read's answer, or raises, as ``read_object`` does."""
     if response.result != Result.SUCCESS:
-        raise ObjectReadError(f"Failed to read object {format_oid(oid)} {refused(response)}", result=response.result)
+        error = ObjectReadError(f"Failed to read object {format_oid(oid)} {refused(response)}", result=response.result)
+        error.objects = (oid,)
+        raise error
     if len(response.body) < length:
         response.body.extend(bytes(length - len(response.body)))
     return response.body
@@ -375,7 +388,14 @@ class Volume:
 
         :raises ObjectReadError: refused.
         """
-        return self._following(lambda: self._read_piece(piece))
+        return self._explaining(lambda: self._read_piece(piece))
+
+    def _explaining(self, request: Callable[[], T]) -> T:
+        try:
+            return self._following(request)
+        except (ObjectReadError, ObjectWriteError) as error:
+            _explain(self.inode.call, error)
+            raise
 
     def _following(self, request: Callable[[], T]) -> T:
         """Repeats the request for as long as it fails because the inode in memory is outdated."""
@@ -418,7 +438,7 @@ class Volume:
 
         :raises ObjectWriteError: refused.
         """
-        self._following(lambda: self._write_piece(piece, data))
+        self._explaining(lambda: self._write_piece(piece, data))
 
     def _write_piece(self, piece: Piece, data: Buffer) -> None:
         inode = self.inode

@@ -19,7 +19,7 @@ from sheepdog.contracts.measurements import Measure, nothing_measured
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.outside import OutsideContext
 from sheepdog.contracts.overview import Overview
-from sheepdog.contracts.services import Services, Volumes
+from sheepdog.contracts.services import ForGuest, Services, Volumes
 from sheepdog.contracts.traces import Trace, nothing_traced
 from sheepdog.errors import ConfigError
 
@@ -52,6 +52,10 @@ class FrontEndContext:
     """Gives the whole management API, as ``Management(context.commands)`` (since API 1.2)."""
     host_paths: HostPaths | None = None
     """Gives access to the volumes of hosts that are named by an NQN; always set inside a node (since API 1.2)."""
+    guest_volumes: ForGuest | None = None
+    """As ``volumes``, for a client that serves a guest. In a thin cluster, its opens and requests wait without a limit
+    while a host or disk that may return could have their data. ``guest_volumes(is_wanted)`` asks that function about
+    once a second while an open waits; ``abandon`` ends the other waits. Always set inside a node (since API 1.5)."""
 
 
 class FrontEnd(ABC):

@@ -187,6 +187,10 @@ class Volumes(Protocol):
         """
 
 
+ForGuest: TypeAlias = Callable[[Callable[[], bool]], Volumes]
+"""Makes the ``Volumes`` for one client. It gets a function that says whether that client still waits for an open."""
+
+
 async def completed(start: Callable[[Done], None]) -> Any:  # Any: whatever the operation hands to done
     """Turns a callback operation into an await: ``data = await completed(lambda done: volume.read(0, 512, done))``."""
     import anyio

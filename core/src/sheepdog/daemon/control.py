@@ -41,6 +41,7 @@ from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.census.service import Censuses
+from sheepdog.daemon.cluster.absentees import Absentees, NodesOf
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
@@ -121,6 +122,7 @@ class DataPlane:
     peers: PeerCaller
     objects: Objects
     gateway: Gateway
+    nodes_of: NodesOf
     schemes: Schemes
     keys: VolumeKeys
     repairs: Repairs | None = None
@@ -195,6 +197,7 @@ class Control:
         self.health = Health(
             state, self.membership, backend, clock, options.version, self._services.transport, peers, [*data.facts]
         )
+        self.absentees = Absentees(state, self.membership, self.health.ask_all, clock, data.nodes_of)
         WrongClock(self.membership, self.health.ask_all, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self.health.ask_all, spawn)
         ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
@@ -224,12 +227,12 @@ class Control:
         self.attachments = VolumeAttachments(self.vdis, peers, data.gateway, self.features)
         self.commands = Commands(
             self.vdis, self.codings, self.renames, unmapped, data.keys, self.attachments, self._programs.order,
-            lambda command, handler: self._tenants.serve(command, handler),
+            lambda command, handler: self._tenants.serve(command, handler), self.absentees,
         )  # fmt: skip
         self.header_writes = HeaderWrites(self.vdis, tags, data.objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
-        self.absence = Absence(state, self.membership)
+        self.absence = Absence(state, self.membership, self.absentees)
         self._retained = RetainedVolumes()
 
     def _make_admin(self) -> None:

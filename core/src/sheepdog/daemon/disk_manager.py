@@ -104,9 +104,13 @@ class DiskManager:
 
     def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
         """For health. ``lacks_disks`` has the seconds until the node uses its other disks, or ``None`` without any."""
-        if not self._state.lacks_disks:
-            return {}
-        return {"lacks_disks": max(self._grace_left_s(), 0.0) if self._may_give_up else None}
+        lacks_disks, disks = self._state.lacks_disks, self._identity.disks()
+        absent = [path for path, disk in disks.items() if (disk.valid_until if disk.out else lacks_disks)]
+        if not lacks_disks:
+            return {"absent_disks": absent}
+        failed = [path for path in absent if path in self._backend.failed]
+        grace_s = max(self._grace_left_s(), 0.0) if self._may_give_up else None
+        return {"lacks_disks": grace_s, "absent_disks": failed or absent}
 
     def _grace_left_s(self) -> float:
         return self._since_s + self._bay.config.recovery_delay_s - self._clock.monotonic()

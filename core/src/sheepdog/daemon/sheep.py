@@ -87,6 +87,7 @@ from sheepdog.daemon.storage.upkeep import Upkeep
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.contents import GatewayContents
 from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
+from sheepdog.daemon.volume_io.guests import GuestVolumes, Waits
 from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.daemon.volume_io.remote_opens import RemoteOpens
@@ -261,6 +262,7 @@ class Sheep:
             inventory = Inventory(self.state, self.backend, shards, self.recovery.stale, parts.notes, clock, self.spawn)
         data = DataPlane(
             backend=self.backend, peers=self.peers, objects=self.objects, gateway=self.gateway, schemes=schemes,
+            nodes_of=lambda oid, ring: self.placer.placement(oid).positions_in(ring).values(),
             keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
             staging=self.recovery.make_staging(schemes, lambda: self.objects),
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
@@ -322,11 +324,16 @@ class Sheep:
         self._changed_blocks = GatewayChangedBlocks(self.volumes, self.decrypted_volumes, path.changed_ranges.find)
         self._contents: GatewayContents = GatewayContents(self.volumes, self.decrypted_volumes, self._changed_blocks)
         self.traced_volumes = TracedVolumes(self.decrypted_volumes, self.spans)
+        self.waits = Waits(self.state, self.control.absentees, clock, self.spawn)
+        settings.follow(REMOVED, lambda _: self.waits.changed())
+        self._guest_volumes = partial(GuestVolumes, self.traced_volumes, self.waits)
         self.host_paths: NodePaths = NodePaths(
-            self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn
+            self.control.vdis, self.control.attachments, self._guest_volumes, self.spawn
         )
         self.control.attachments.on_revoked.append(self.host_paths.revoked)
-        self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control.volumes)
+        self.hypervolumes = GatewayHypervolumes(
+            self.volumes, self.gateway, self.control.volumes, self.control.absentees.explain
+        )
         self.control.volumes.follow(self.volumes)
         remote = RemoteOpens(
             self.decrypted_volumes, self.volumes, self.control.volumes, self.state, self.spawn, self.batcher
@@ -409,6 +416,7 @@ class Sheep:
             "limited": {name: astuple(one) for name, one in self.throttles.waits().items() if one.delayed},
             "unreachable": [node.text for node in sorted(self.connectivity.unreachable)],
             "stuck_s": max(waits),
+            "guests_wait": self.waits.by_volume(),
             "divergent": len(self.divergent.oids) + scrub["repairing"],
             "damaged": len(scrub["unrepairable"]),
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
@@ -535,7 +543,7 @@ class Sheep:
                 context = FrontEndContext(
                     services, self.traced_volumes, self.measuring.measure,
                     self.control.overview, self.control.front_end_orders, self.hypervolumes, self._trace, self.batcher,
-                    self._changed_blocks, self.control.channel, self.host_paths,
+                    self._changed_blocks, self.control.channel, self.host_paths, self._guest_volumes,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]

@@ -11,6 +11,7 @@ from os import fsdecode
 from statistics import median_high
 from typing import Any, NamedTuple
 
+from sheepdog.model.absentees import waiting_findings
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
@@ -426,6 +427,7 @@ def _absent(facts: Facts) -> set[str]:
 
 
 def _volumes(facts: Facts) -> Iterator[Problem]:
+    yield from (Problem(BROKEN, "unavailable", *one) for one in waiting_findings(dict(_answers(facts)).values()))
     for state, advice in (
         ("unavailable", "start the nodes that are down: {away}"),
         ("lost", "restore it from a backup, or delete it"),

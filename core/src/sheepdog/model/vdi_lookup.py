@@ -18,7 +18,7 @@ from enum import Enum
 
 from sheepdog.errors import RequestError, SheepdogError, TagNotFound, VdiNotFound
 from sheepdog.model.hashing import vdi_hash
-from sheepdog.model.ids import Vid
+from sheepdog.model.ids import Vid, inode_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import VID_MAX
 from sheepdog.model.vid_bitmap import VidBitmap
@@ -64,7 +64,9 @@ class LookupResult:
         :raises RequestError: no number is free (FULL_VDI); or it exists and cannot be read (VDI_READ).
         """
         if self.unreadable is not None:
-            raise RequestError(f"vid={self.vid:x} cannot be read: {self.unreadable}", result=_VDI_READ) from None
+            error = RequestError(f"vid={self.vid:x} cannot be read: {self.unreadable}", result=_VDI_READ)
+            error.objects = (inode_oid(self.vid),)
+            raise error from None
         if self.outcome is LookupOutcome.FOUND and self.header is not None:
             return self.vid, self.header
         if self.outcome is LookupOutcome.NO_TAG:

@@ -110,6 +110,10 @@ _ERRORS: dict[int, Callable[[str], errors.SheepdogError]] = {
 }
 
 
+LACKS_DATA: frozenset[int] = frozenset({Result.EIO, Result.NO_OBJ, Result.VDI_READ, Result.HALT, Result.SYSTEM_ERROR})
+"""The results of a request for which too few of an object's nodes are there, among other causes."""
+
+
 def error_for(code: int, message: str = "") -> errors.SheepdogError:
     """The error that a result code stands for; its ``result`` is ``code``.
 

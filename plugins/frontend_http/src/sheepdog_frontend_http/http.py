@@ -197,3 +197,9 @@ def parse_http_date(text: str) -> int | None:
     if found.tzinfo is None:
         found = found.replace(tzinfo=UTC)
     return int(found.timestamp())
+
+
+def unavailable_text(error: Exception) -> str:
+    """The message for a request that the cluster cannot serve now."""
+    absent = getattr(error, "absent", "")
+    return f"The cluster is temporarily unavailable: {absent and f'{absent}; '}please try again"

@@ -11,7 +11,7 @@ from sheepdog.api import Clock, SheepdogError, StoreFull
 from sheepdog_frontend_http import s3_cors, s3_form, signature
 from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoContainer
 from sheepdog_frontend_http.container import Changed
-from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, segments
+from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, segments, unavailable_text
 from sheepdog_frontend_http.options import Options
 from sheepdog_frontend_http.reader import Vanished
 from sheepdog_frontend_http.s3_call import XML, Call, check_key, check_version
@@ -146,7 +146,7 @@ def refusal_for(error: Exception, request: Request) -> S3Error:
         return S3Error("OperationAborted", str(error))
     if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
         logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "timed out")
-        return S3Error("ServiceUnavailable", "The cluster is temporarily unavailable: please try again")
+        return S3Error("ServiceUnavailable", unavailable_text(error))
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
     return S3Error("InternalError", "Internal error; see the log of the sheep for details")
 

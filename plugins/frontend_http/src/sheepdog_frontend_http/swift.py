@@ -19,7 +19,7 @@ from sheepdog.api import Buffer, SheepdogError, StoreFull
 from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoContainer, NotEmpty
 from sheepdog_frontend_http.container import Changed, Container, Found
 from sheepdog_frontend_http.hidden import UPLOAD
-from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, http_date
+from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, http_date, unavailable_text
 from sheepdog_frontend_http.index import listing
 from sheepdog_frontend_http.layout import (
     BLOCK_BYTES,
@@ -280,7 +280,7 @@ def refusal_for(error: Exception, request: Request) -> Refused:
         return Refused(503, "The cluster is full")
     if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
         logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "timed out")
-        return Refused(503, "The cluster is temporarily unavailable: please try again")
+        return Refused(503, unavailable_text(error))
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
     return Refused(500, "Internal error; see the log of the sheep for details")
 

@@ -313,6 +313,11 @@ class Connection:
         self._negotiating = True
         self.decoder.blocked = True
 
+    def awaits_answer(self) -> bool:
+        """Whether the client may still be there, although nothing is read."""
+        self.channel.is_there()  # the channel then notices a connection that has ended
+        return not (self._closing or self._finished)
+
     def resume(self) -> None:
         """Resumes reading after ``hold``."""
         self._negotiating = False

@@ -11,7 +11,18 @@ import anyio.abc
 from anyio.abc import TaskStatus
 
 from sheepdog import api
-from sheepdog.api import Channel, FrontEnd, FrontEndContext, Handshakes, Identity, Receiver, Role, SheepdogError, Volume
+from sheepdog.api import (
+    Channel,
+    FrontEnd,
+    FrontEndContext,
+    Handshakes,
+    Identity,
+    Receiver,
+    Role,
+    SheepdogError,
+    Volume,
+    Volumes,
+)
 from sheepdog_frontend_nbd import protocol
 from sheepdog_frontend_nbd.connection import Connection
 from sheepdog_frontend_nbd.exports import OwnVolumes, encode
@@ -68,15 +79,11 @@ class _Server:
         self._options = options
         self._policy = context.services.access
         self._handshakes = Handshakes(options.connections_max + 1, NEGOTIATION_S)
-        self._volumes = context.volumes
+        self._context = context
         self._changed_blocks = context.changed_blocks
         self._reconnects = Reconnects()
         self._commands = context.commands
         self.batch = context.batch
-        if options.volume:
-            self._volumes = OwnVolumes(
-                self._volumes, Identity(Role.CLIENT, volumes=frozenset({encode(options.volume)}))
-            )
         self._group = group
         # Dictionaries keep the order of arrival, so everything is closed in the same order each time.
         self._clients: dict[_Client, None] = {}
@@ -107,10 +114,9 @@ class _Server:
         """
         upgraded = not offered and self._options.tls is not None
         connection = Connection(channel, lambda _: self.gone(client), greeted=upgraded)
-        identity = channel.identity
         Negotiation(
             connection,
-            self._volumes if identity is None else OwnVolumes(self._volumes, identity),
+            self._volumes_for(client, connection),
             self.spawn,
             read_only=self._options.read_only,
             start_tls=(lambda: self._start_tls(client, connection)) if offered else None,
@@ -128,6 +134,17 @@ class _Server:
         from sheepdog.client.management import Management  # few nodes ever need it
 
         await Management(self._commands).resize_volume(name, size_bytes)
+
+    def _volumes_for(self, client: _Client, connection: Connection) -> Volumes:
+        def is_wanted() -> bool:
+            self._handshakes.end(client.channel)  # an open waits for the cluster, and not for the client
+            return connection.awaits_answer()
+
+        context, only, identity = self._context, self._options.volume, connection.channel.identity
+        volumes = context.volumes if context.guest_volumes is None else context.guest_volumes(is_wanted)
+        if only:
+            volumes = OwnVolumes(volumes, Identity(Role.CLIENT, volumes=frozenset({encode(only)})))
+        return volumes if identity is None else OwnVolumes(volumes, identity)
 
     def _start_tls(self, client: _Client, plain: Connection) -> None:
         zeroes = plain.negotiation.zeroes

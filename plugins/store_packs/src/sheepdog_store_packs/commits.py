@@ -61,7 +61,7 @@ class LoggedDisk(ABC):
         self.alarm = Alarm()
         self.table = LayoutTable()
         self.lock = threading.RLock()
-        """Held while a layout or a table changes in memory. The event loop takes it, so no holder touches a file."""
+        """Held while a layout or a table changes in memory, and never during I/O, because the event loop takes it."""
         self.flush_marks: Callable[[], None] = lambda: None
         self._appending = threading.RLock()
         self._checkpointing = threading.RLock()

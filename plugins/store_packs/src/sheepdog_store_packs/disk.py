@@ -124,7 +124,7 @@ class PackDisk(OpenedDisk):
         self._is_loaded = False
 
     def reload(self) -> None:
-        """Reads the disk's state again if the index was started anew, also after an attempt that has failed."""
+        """Reads the disk's state again after the loss of its index, also after an attempt that has failed."""
         if not self._is_loaded:
             self.files.close()
             self._load()

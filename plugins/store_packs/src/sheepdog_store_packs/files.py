@@ -552,8 +552,11 @@ class PackFiles:
         :param parts: an address, and the begin and end of its range.
         :raises Unreadable: as ``read``.
         """
-        opened = self.file if wait else self._open.get
-        native_parts = tuple([(opened(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts])
+        opened = self.file if wait else self._open.__getitem__
+        try:
+            native_parts = tuple([(opened(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts])
+        except KeyError:
+            return False
         if self._nowait and all(part[0] for part in native_parts):
             if native_io.read_parts(native_parts, buffer, wait):
                 return True

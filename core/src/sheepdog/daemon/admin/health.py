@@ -117,7 +117,8 @@ class Health:
         ``slow``: node -> a ``latencies.Slowness`` as a list; ``symptoms``: node -> a ``sickness.Symptom`` as text;
         ``sick``: node -> why it has stepped aside; ``standby``: this sheep has disks, and does not serve from them yet.
         ``hardware``: see ``model.drives``. ``grown``: path -> bytes of its device that its file system does not use.
-        ``gateway``: it was started as one.
+        ``gateway``: it was started as one. ``absent_disks``: the paths of the disks for which it waits.
+        ``guests_wait``: volume -> the fields of each ``Absentee`` for which its guests wait on this node.
         ``serving_on``: node -> why it cannot step aside for the operator.
         ``shortages``: each a ``Shortage`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
         sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in

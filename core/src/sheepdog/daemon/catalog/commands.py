@@ -25,6 +25,7 @@ from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock
 from sheepdog.daemon.metadata.changes import requested_changes
@@ -85,6 +86,7 @@ class Commands:
         attachments: VolumeAttachments,
         report: Handler,
         gate: Callable[[Command, Handler], Awaitable[Fields]],
+        absentees: Absentees,
     ) -> None:
         """
         :param report: the handler of the command ``job``.
@@ -99,6 +101,7 @@ class Commands:
         self.before_deletion: list[Callable[[ClusterLock, LookupResult], Awaitable[bool]]] = []
         """See ``Catalog.before_deletion``."""
         self._gate = gate
+        self._absentees = absentees
         self._known: dict[str, tuple[type[Command], Handler]] = {}
         self.add(commands.Users, self._users)
         self.add(commands.Delete, self._delete)
@@ -157,6 +160,8 @@ class Commands:
         try:
             return Response(body=cbor2.dumps(await self.answer(command, fields)))
         except SheepdogError as error:
+            if error.result in (Result.EIO, Result.NO_OBJ, Result.VDI_READ):
+                await self._absentees.explain(error)
             level = logging.DEBUG if command == "describe" else logging.INFO
             logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), error)
             return _refusal(error)
@@ -284,7 +289,8 @@ class Commands:
 def _refusal(error: SheepdogError) -> Response:
     why = str(error)[:WHY_BYTES_MAX].encode("utf-8", "replace")[:WHY_BYTES_MAX].decode("utf-8", "ignore")
     unwritten = {"unwritten": error.unwritten} if error.unwritten else {}
-    return Response(body=cbor2.dumps({"result": error.result, "why": why, **unwritten}))
+    absent = {"absent": error.absent} if error.absent else {}
+    return Response(body=cbor2.dumps({"result": error.result, "why": why, **unwritten, **absent}))
 
 
 def which_of(command: commands.Selecting) -> Which:

@@ -18,7 +18,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.host_paths import Offer
-from sheepdog.contracts.services import Volume, Volumes
+from sheepdog.contracts.services import ForGuest, Volume
 from sheepdog.contracts.transport import Address
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.portals import Server, choose
@@ -47,7 +47,7 @@ Key: TypeAlias = tuple[bytes, str]  # the volume's UUID, and the host's NQN
 class NodePaths:
     """``contracts.host_paths.HostPaths`` of one sheep."""
 
-    def __init__(self, vdis: Vdis, attachments: VolumeAttachments, volumes: Volumes, spawn: Spawn) -> None:
+    def __init__(self, vdis: Vdis, attachments: VolumeAttachments, volumes: ForGuest, spawn: Spawn) -> None:
         self._state = vdis.state
         self._settings = vdis.settings
         self._sequencer = vdis.sequencer
@@ -146,7 +146,8 @@ class NodePaths:
     async def open(self, path: Path, *, read_only: bool) -> Volume:
         """Opens the volume of the path, whatever its name is now."""
         place = self._locate(path)
-        volume = await self._volumes.open(decode_name(place[0]), read_only=read_only, user=path.user)
+        volumes = self._volumes(lambda: path.number in self._paths)
+        volume = await volumes.open(decode_name(place[0]), read_only=read_only, user=path.user)
         try:
             if self._locate(path) != place:
                 raise ClusterUnavailable("the volume was renamed while it was being opened")

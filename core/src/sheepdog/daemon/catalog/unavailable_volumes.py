@@ -15,6 +15,7 @@ from struct import iter_unpack
 
 import cbor2
 
+from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
@@ -31,6 +32,7 @@ from sheepdog.wire.results import Result
 
 EPOCHS_MAX = 256  # that are looked through for absent replica nodes, the newest first
 VIDS_MAX = 1024  # in one request
+ABSENT_MAX = 12  # in one answer
 
 
 def presumed(known: VdiState) -> InodeHeader:
@@ -103,14 +105,16 @@ async def find_volume(
 class Absence:
     """Reports on volumes whose inode a client could not read."""
 
-    def __init__(self, state: SheepState, membership: Membership) -> None:
+    def __init__(self, state: SheepState, membership: Membership, absentees: Absentees) -> None:
+        self._absentees = absentees
         self._state = state
         self._membership = membership
 
     async def volumes_away(self, request: Request) -> Response:
         """VOLUMES_AWAY: ``volumes``, a list of maps with the fields of ``AbsentVdi``, for those that are asked for.
 
-        ``name`` is empty when the volume was deleted, by all that is known.
+        ``name`` is empty when the volume was deleted, by all that is known. If no vid is asked for,
+        ``absent`` has the fields of each ``Absentee`` that may have the request's object, or any object if that is 0.
         """
         if len(request.body) % 4:
             raise InvalidParameters(f"{len(request.body)} bytes are not a valid list of vids")
@@ -118,6 +122,9 @@ class Absence:
         vids = list(islice(takewhile(bool, (vid for (vid,) in iter_unpack("<I", request.body))), VIDS_MAX + 1))
         if len(vids) > VIDS_MAX:
             raise InvalidParameters(f"at most {VIDS_MAX} vids can be asked for at once")
+        if not vids:
+            absent = await self._absentees.of([request.oid] if request.oid else ())
+            return sized(request, cbor2.dumps({"volumes": [], "absent": absent[:ABSENT_MAX]}))
         volumes = await self.away(vids)
         return sized(request, cbor2.dumps({"volumes": [volume._asdict() for volume in volumes]}))
 

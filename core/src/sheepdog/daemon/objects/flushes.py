@@ -215,7 +215,7 @@ class Flushes:
         failed = set() if result else self._take_losses(waiting)
         self._unconfirmed = self._lost | {vid_of(oid) for oid, _ in (*self._written, *self._unreachable)}
         for name, _, done in waiting:
-            done(Result.EIO if name in failed else result, None)
+            done(Result.EIO if name in failed else result, result == Result.EIO or None)
         if self._waiting:
             self._start_round()
 

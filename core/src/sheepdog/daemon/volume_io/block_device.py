@@ -34,6 +34,7 @@ from sheepdog.daemon.volume_io.overlay_moves import OverlayMoves
 from sheepdog.daemon.volume_io.reloads import Reloads
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
 from sheepdog.errors import InvalidParameters
+from sheepdog.wire.results import Result
 
 DATA_PARTS_MAX = 32  # of one request in flight
 FREE_PARTS_MAX = 256
@@ -157,7 +158,11 @@ class BlockDevice(Device):
         elif self.snapshot:
             done(None, None)
         else:
-            self.io.submit_flush(self.vid, lambda result, _: done(error_of(result), None), client)
+
+            def flushed(result: int, has_given_up: object) -> None:
+                done(error_of(Result.NETWORK_ERROR if has_given_up else result), None)
+
+            self.io.submit_flush(self.vid, flushed, client)
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
         """Whether the range is inside the volume. If it is not, this calls ``done`` with an error."""

@@ -223,7 +223,8 @@ class DecryptedVolumes:
                 begin = await _read_head(lambda offset, length: completed(partial(volume.read, offset, length)))
         except StoreError as error:
             if record == ENCRYPTED:
-                raise StoreError(f"volume {name} is encrypted, and its LUKS2 header is unreadable ({error})") from error
+                error.args = (f"volume {name} is encrypted, and its LUKS2 header is unreadable ({error})",)
+                raise
             if volume.read_only:
                 return None  # so that an operator can save what is left
             raise StoreError(

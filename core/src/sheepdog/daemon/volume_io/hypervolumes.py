@@ -7,10 +7,10 @@ front end holds the volume, the device counts as busy and does not release the l
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from sheepdog.contracts.hypervolumes import BLOCKS_MAX
 from sheepdog.contracts.services import Buffer, Done, completed
@@ -18,12 +18,15 @@ from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume, VolumeClient
-from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
+from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError, StoreError
 from sheepdog.model.names import is_object_store
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.results import Result
 
 REMOVALS_MAX = 64  # at once
+
+T = TypeVar("T")
+Explain: TypeAlias = Callable[[SheepdogError], Awaitable[None]]  # as ``Absentees.explain``
 
 
 class VolumeMaker(Protocol):
@@ -42,7 +45,8 @@ class VolumeMaker(Protocol):
 class _Waits:
     """The calls that wait for the cluster. Front ends shield some of them, so cancellation alone does not end them."""
 
-    def __init__(self) -> None:
+    def __init__(self, explain: Explain | None) -> None:
+        self._explain = explain
         self._waiting: dict[object, Done] = {}
         self._stopped = False
 
@@ -55,9 +59,18 @@ class _Waits:
             (_refuse if self._stopped else start)(done)
 
         try:
-            return await completed(begin)
+            return await self.explained(completed(begin))
         finally:
             del self._waiting[call]
+
+    async def explained(self, call: Awaitable[T]) -> T:
+        """An error of the call names the hosts that are away."""
+        try:
+            return await call
+        except StoreError as error:
+            if self._explain is not None and not self._stopped:
+                await self._explain(error)
+            raise
 
     def stop(self) -> None:
         self._stopped = True
@@ -72,11 +85,13 @@ def _refuse(done: Done) -> None:
 class GatewayHypervolumes:
     """The hypervolumes, through the gateway of this sheep."""
 
-    def __init__(self, volumes: GatewayVolumes, io: ObjectIO, maker: VolumeMaker) -> None:
+    def __init__(
+        self, volumes: GatewayVolumes, io: ObjectIO, maker: VolumeMaker, explain: Explain | None = None
+    ) -> None:
         self._volumes = volumes
         self._io = io
         self._maker = maker
-        self._waits = _Waits()
+        self._waits = _Waits(explain)
 
     def stop(self) -> None:
         """The sheep has left the cluster for good. Calls that wait for the cluster fail, and so do later ones."""
@@ -93,7 +108,7 @@ class GatewayHypervolumes:
 
     async def open(self, name: str, *, user: str = "") -> OpenHypervolume:
         # Read-only, because only one sheep can hold a volume's lock, and many open a hypervolume.
-        opened = await self._volumes.open(name, read_only=True, user=user)
+        opened = await self._waits.explained(self._volumes.open(name, read_only=True, user=user))
         device = opened.shared.device
         if not is_object_store(device.header.is_hypervolume, device.header.vdi_size):
             await opened.aclose()

@@ -95,7 +95,10 @@ class ObjectIO(Protocol):
         """Whether the client's last fence was one of this object, and in this epoch."""
 
     def submit_flush(self, vid: int, done: ResultDone, client: Client | None = None) -> None:
-        """Makes every acknowledged write to the volume durable on all replica nodes."""
+        """Makes every acknowledged write to the volume durable on all replica nodes.
+
+        ``done(EIO, None)`` reports lost writes, and ``done(EIO, True)`` that a node has not answered for a long time.
+        """
 
     async def await_changes(self, vid: int) -> None:
         """Waits for the changes of the volume's objects that are now in flight through this sheep."""
@@ -108,7 +111,7 @@ async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes
     """
 
     def start(done: Callable[[Exception | None, Any], None]) -> None:
-        io.submit_read(oid, offset, length, lambda result, data: done(error_of(result), data))
+        io.submit_read(oid, offset, length, lambda result, data: done(error_of(result, oid), data))
 
     data: Buffer = await completed(start)
     return data
@@ -119,9 +122,13 @@ async def resync_object(io: ObjectIO, oid: int) -> None:
 
     :raises SheepdogError: the object's primary cannot be reached.
     """
-    await completed(lambda done: io.submit_resync(oid, lambda result: done(error_of(result), None)))
+    await completed(lambda done: io.submit_resync(oid, lambda result: done(error_of(result, oid), None)))
 
 
-def error_of(result: int) -> SheepdogError | None:
-    """The error that a result code stands for, ``None`` for success."""
-    return error_for(result) if result != Result.SUCCESS else None
+def error_of(result: int, *oids: int) -> SheepdogError | None:
+    """The error that a result code of a request for these objects stands for, ``None`` for success."""
+    if result == Result.SUCCESS:
+        return None
+    error = error_for(result)
+    error.objects = oids
+    return error

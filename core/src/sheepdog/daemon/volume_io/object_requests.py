@@ -176,13 +176,22 @@ class Part(Waiting):
         retries = self.retries = self.retries or Retries(now)
         self.arrived = -math.inf  # the cause may be a newer change of the same guest, through another sheep
         if not retries.allow(result, now, outdated=outdated, mapped=True):
-            self.fail(error_for(result))
+            error = error_for(result)
+            error.objects = self.needed_objects()
+            self.fail(error)
         elif changing:
             device.busy[index].append(self)
         elif outdated or not (self.client.open and self.client.patient):
             self.resume()
         else:
             device.reloads.wait(self, retries.pause_s)
+
+    def needed_objects(self) -> tuple[int, ...]:
+        """The ids of the objects that the last attempt may have used."""
+        source = (self.owner << 32 | self.index,) if self.owner > 0 else ()
+        if source and self.device.exact and isinstance(self, Read):
+            return source
+        return (*source, self.vid << 32 | self.index, inode_oid(self.vid))
 
     def accept_entry(self) -> None:
         """Accepts the entry that was read back after the part's own map change failed.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import select
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -75,6 +76,7 @@ class Socket(Protocol):
 
     @property
     def family(self) -> int: ...
+    def fileno(self) -> int: ...
     def getsockopt(self, level: int, option: int, length: int, /) -> bytes: ...
     def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None: ...
     def getsockname(self) -> tuple[str, int]: ...
@@ -118,9 +120,12 @@ def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
 
     :param reset: is called if the connection has been reset, or has timed out.
     """
-    if sock.family == socket.AF_UNIX:
-        return True
     try:
+        if sock.family == socket.AF_UNIX:
+            (poll := select.poll()).register(sock.fileno(), 0)
+            if has_hung_up := bool(poll.poll(0)):
+                reset()
+            return not has_hung_up
         state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HEARD_AT + _HEARD.size)
         if state[0] == _TCP_CLOSE:
             reset()  # a paused channel would not notice
@@ -128,7 +133,7 @@ def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
         if min(_HEARD.unpack_from(state, _HEARD_AT)) < HEARD_MS:
             return True
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # idle for over 1 s, so this probes at once
-    except OSError:
+    except (OSError, ValueError):
         pass  # the connection has ended, which its receiver will learn
     return False
 

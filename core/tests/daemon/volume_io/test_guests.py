@@ -1,0 +1,189 @@
+"""When a guest's request that has failed is repeated, and when it ends."""
+
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import anyio
+import pytest
+
+from sheepdog.daemon.requests.retries import PATIENCE_S
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.volume_io import guests, hypervolumes
+from sheepdog.daemon.volume_io.guests import GuestVolumes, Waits
+from sheepdog.errors import SessionLost, StoreError, StoreFull, TransportError, VdiNotFound
+from sheepdog.model.absentees import Absentee, absentees_text, waiting_findings
+from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.node import Node, NodeId
+from sheepdog.wire.results import Result
+
+pytestmark = pytest.mark.anyio
+
+HOST, DISK = Absentee("10.0.0.2:7000"), Absentee("10.0.0.3:7000", "/mnt/d")
+
+
+class Scene:
+    """One volume whose attempts end with the next of ``errors``, and succeed when none is left."""
+
+    info, read_only, extents, identify_client = SimpleNamespace(name="vm"), False, None, None
+
+    def __init__(self, tasks, errors, absent):
+        self.errors, self.absent, self.attempts, self.now_s, self.step_s, self.outcomes = errors, absent, 0, 0, 0, []
+        self.state = SheepState(Node(NodeId.of("10.0.0.1", 7000)))
+        self.state.flags, self.state.status = ClusterFlag.THIN, ClusterStatus.OK
+        self.waits = Waits(self.state, self, SimpleNamespace(monotonic=lambda: self.now_s), tasks.start_soon)
+        self.guest = guests.GuestVolume(self, self.waits)
+
+    async def of(self, _):
+        return self.absent
+
+    def write(self, _, __, done):
+        self.flush(done)
+
+    def flush(self, done):
+        self.attempts, self.now_s = self.attempts + 1, self.now_s + self.step_s
+        done(self.errors.pop(0) if self.errors else None, None)
+
+    async def open(self, *_, **__):
+        self.flush(lambda error, _: self.outcomes.append(error))
+        if self.outcomes[-1] is not None:
+            raise self.outcomes[-1]
+        return self
+
+    def current_size_bytes(self):
+        return 0
+
+    def abandon(self, *_):
+        pass
+
+    watch = abandon
+
+    def send(self):
+        self.guest.write(0, b"", lambda error, _: self.outcomes.append(error))
+
+    async def outcome(self):
+        with anyio.fail_after(20):
+            while not self.outcomes:
+                await anyio.sleep(0.001)
+        return self.outcomes.pop()
+
+
+@asynccontextmanager
+async def scene_of(errors, *absent):
+    async with anyio.create_task_group() as tasks:
+        yield Scene(tasks, list(errors), absent)
+        tasks.cancel_scope.cancel()
+
+
+@pytest.fixture(autouse=True)
+def no_timers(monkeypatch):
+    """Only events end a wait."""
+    monkeypatch.setattr(guests, "PAUSE_S_FIRST", 1000)
+    monkeypatch.setattr(guests, "WATCH_S", 0.001)
+
+
+async def test_lost_data_is_an_error():
+    """The first failure may be of an earlier view, so there is one more attempt."""
+    async with scene_of([StoreError()] * 5) as scene:
+        scene.send()
+        assert isinstance(await scene.outcome(), StoreError) and scene.attempts == 2
+
+
+@pytest.mark.parametrize("error", [StoreFull(), VdiNotFound()])
+async def test_other_errors_do_not_wait(error):
+    """No host that returns would help."""
+    async with scene_of([error], HOST) as scene:
+        scene.send()
+        assert scene.outcomes == [error]
+
+
+async def test_a_classic_cluster_does_not_wait():
+    """It keeps its released behaviour."""
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.state.flags = ClusterFlag(0)
+        scene.send()
+        assert scene.outcomes and scene.attempts == 1
+
+
+async def test_no_limit_of_five_minutes():
+    """The gateway gives up after that time, with EIO."""
+    async with scene_of([StoreError()] * 5) as scene:
+        scene.step_s = PATIENCE_S + 1
+        scene.send()
+        assert await scene.outcome() is None
+
+
+async def test_a_wait_costs_no_attempts():
+    """The next one follows a change of the cluster, and only when the client is known to be there."""
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.guest.watch(lambda: bool(scene.now_s))
+        scene.send()
+        await anyio.sleep(0.05)
+        assert scene.waits.by_volume() == {"vm": [HOST]}
+        scene.state.install(epoch=2)
+        await anyio.sleep(0.05)
+        assert scene.attempts == 1
+        scene.now_s = 1
+        assert await scene.outcome() is None and not scene.waits.by_volume()
+
+
+async def test_a_disk_that_is_given_up():
+    """No epoch tells of it."""
+    async with scene_of([StoreError()] * 5, DISK) as scene:
+        scene.send()
+        await anyio.sleep(0.05)
+        assert not scene.outcomes
+        scene.absent = ()
+        assert isinstance(await scene.outcome(), StoreError)
+
+
+async def test_a_wait_ends_with_its_client_and_with_the_node():
+    """The write is never made, because the client may have sent newer ones through another node."""
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.send()
+        await anyio.wait_all_tasks_blocked()
+        scene.guest.abandon()
+        assert await scene.outcome() is not None and scene.attempts == 1
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.send()
+        await anyio.wait_all_tasks_blocked()
+        scene.state.install(status=ClusterStatus.KILLED)
+        assert (await scene.outcome()).result == Result.SHUTDOWN
+
+
+async def test_a_flush_reports_lost_writes(monkeypatch):
+    """A second attempt would succeed, and hide the loss. A flush that no node has answered is repeated."""
+    monkeypatch.setattr(guests, "PAUSE_S_FIRST", 0)
+    async with scene_of([TransportError(), lost := StoreError()], HOST) as scene:
+        scene.guest.flush(lambda error, _: scene.outcomes.append(error))
+        assert await scene.outcome() is lost
+
+
+async def test_an_open_outlasts_the_session(monkeypatch):
+    """A node joins again when it loses or regains its disks."""
+    monkeypatch.setattr(guests, "PAUSE_S_FIRST", 0)
+    async with scene_of([SessionLost()] * 3) as scene:
+        await GuestVolumes(scene, scene.waits, lambda: True).open("vm")
+    async with scene_of([SessionLost()] * 3) as scene:
+        with pytest.raises(SessionLost):
+            await GuestVolumes(scene, scene.waits, lambda: False).open("vm")
+
+
+async def test_health_names_the_way_out():
+    """Each kind of absentee has its own command."""
+    aside = Absentee("10.0.0.4:7000", is_aside=True)
+    ((text, advice),) = waiting_findings([{"guests_wait": {"b": [list(HOST)]}}, {"guests_wait": {"a": [DISK, aside]}}])
+
+    assert text == "guests of a, b wait for data on 10.0.0.2:7000, the disk /mnt/d of 10.0.0.3:7000, 10.0.0.4:7000"
+    assert all(one.remedy in advice for one in (HOST, DISK, aside))
+
+
+async def test_a_bucket_names_the_absent_hosts():
+    """A hypervolume does not wait. The HTTP front end passes the names on."""
+
+    async def explain(error):
+        error.absent = absentees_text([HOST])
+
+    with pytest.raises(StoreError) as raised:
+        await hypervolumes._Waits(explain).completed(lambda done: done(StoreError(), None))
+
+    assert raised.value.absent == "the data may be on 10.0.0.2:7000, which is away"
