@@ -24,7 +24,7 @@ FAULTS = {
     "bad_sectors": 4, "read_errors": 2, "short_reads": 1, "failing_writes": 3, "bad_last_record": 1, "reboots": 4,
 }  # fmt: skip
 COMMANDS = {
-    "snapshot": 6, "clone": 3, "create": 1, "delete": 1, "delete_snapshot": 2, "resize": 2, "roll_back": 2, "move": 1,
+    "snapshot": 6, "clone": 3, "create": 1, "delete": 1, "delete_snapshot": 2, "resize": 2, "roll_back": 2, "move": 3,
     "join": 2, "drain": 2, "plug": 1, "drain_disk": 1, "maintenance": 1,
 }  # fmt: skip
 
@@ -80,7 +80,7 @@ class Plan:
         count, default = SHAPES[seed // SEEDS_PER_CLUSTER % len(SHAPES)]
         hosts = chance.choices((PLAIN, DATA_DISK, TWO_DISKS, TWO_NODES), (9, 5, 2, 1.5), k=count)
         fitting = [name for name, (needed, _) in REDUNDANCIES.items() if needed <= count]
-        redundancies = [default or chance.choice(fitting), *chance.choices(fitting, k=chance.choice((0, 0, 1)))]
+        redundancies = [default or chance.choice(fitting), *chance.choices(fitting, k=chance.choice((0, 1)))]
         if count < 7 and chance.random() < (0.9 if count == 2 else 0.1):
             hosts.append(WITNESS)
         plan = cls(
