@@ -9,6 +9,7 @@ from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
 from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.daemon.recovery.transfer.patch import Patch
 from sheepdog.errors import StoreFull
+from sheepdog.model.health_details import Detail
 from sheepdog.model.ids import data_oid, is_data
 from sheepdog.model.settings import ASIDE, SICK_HOSTS
 from sheepdog.testing.simulation.cluster import SimulatedSheep
@@ -119,7 +120,7 @@ def test_shards_that_were_written_before_a_crash_are_patched(on_disk, moved, hel
 
 
 @pytest.mark.parametrize("copied", ["blocks", "objects"])
-def test_a_host_without_room_does_not_serve(on_disk, monkeypatch, copied):
+def test_a_host_without_room_does_not_serve(on_disk, held, monkeypatch, copied):
     """It stays on standby while it cannot store what it has missed, and serves when it has found the space."""
     monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
     apply, is_full = Patch.apply, [True]
@@ -135,17 +136,20 @@ def test_a_host_without_room_does_not_serve(on_disk, monkeypatch, copied):
     async def scenario(simulation, disk):
         await simulation.kill(2)
         await simulation.until(lambda: len(disk.state.members) < 3, "the next epoch")
-        await trio.sleep(1)
-        await disk.write_all()
+        await simulation.restart(2)
+        await trio.sleep(5)
         monkeypatch.setattr(Patch, "apply", apply_if_room)
         if copied == "objects":
             monkeypatch.setattr(BlockCopier, "copy", no_blocks)
 
-        await simulation.restart(2)
+        await disk.write_all()
+        await trio.sleep(2)
+        held.clear()
         await trio.sleep(30)
         await disk.write_all()
 
         assert simulation.nodes[2].sheep.recovery.facts() == {"replicas": "standby", "no_room": True}
+        assert any("has no space" in one.text for one in (await api(simulation, 0).health()).problems)
         is_full.clear()
         await disk.check()
 
@@ -163,6 +167,8 @@ def test_a_host_returns_while_another_is_awaited(on_disk):
         await simulation.restart(2)
         await trio.sleep(15)
         assert not disk.state.ring.vacancies.kept
+        facts = await simulation.nodes[0].sheep._facts(Detail.NONE)
+        assert simulation.nodes[4].node.id.text in facts["undegraded"]["0"]
 
         await simulation.kill(3)
         await trio.sleep(10)

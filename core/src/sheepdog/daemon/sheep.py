@@ -426,7 +426,7 @@ class Sheep:
             "standby": self.state.ring.vacancies.is_idle(self.state.me.id) and bool(self.state.me.space),
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **(self.disk_manager.facts() if self.disk_manager is not None else {}),
-            "undegraded": self.state.undegraded(),
+            "undegraded": self.state.undegraded([one.node.id.text for one in self.recovery.awaited()]),
             **self.recovery.facts(),
             **self.damage.facts(),
             **self.standby_paths.facts(),

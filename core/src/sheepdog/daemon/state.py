@@ -6,7 +6,7 @@ Everything here is the same on every member once the same events were processed,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Final
@@ -133,12 +133,17 @@ class SheepState:
         )
         return next((why for applies, why in obstacles if applies), "")
 
-    def undegraded(self) -> dict[str, str]:
-        """Why degraded writes have no effect at present, by the policy byte as text. Other policies are left out."""
+    def undegraded(self, awaited: Sequence[str]) -> dict[str, str]:
+        """Why degraded writes have no effect at present, by the policy byte as text. Other policies are left out.
+
+        :param awaited: the absent nodes whose objects are not rebuilt yet.
+        """
         general, ring = self._vacancies_obstacle(), self.ring
         storage = ring.vacancies.kept or ring.storage
-        found = {str(policy): general or obstacle_for(policy, storage) for policy in sorted({0, *self.vdis.policies})}
-        return {policy: why for policy, why in found.items() if why}
+        displaced = ", ".join(sorted(set(awaited).difference(node.id.text for node in ring.vacancies.kept)))
+        displaced = displaced and f"other hosts have taken the place of {displaced}, which is away"
+        found = {one: general or obstacle_for(one, storage) or displaced for one in sorted({0, *self.vdis.policies})}
+        return {str(policy): why for policy, why in found.items() if why}
 
     @property
     def needed_features(self) -> frozenset[str]:

@@ -466,6 +466,9 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         if paused := [name for name, health in _answers(facts) if health["recovery"].get("paused")]:
             text += f"; it pauses, because a disk of {_named(paused)} is nearly full"
             advice = "add disks or hosts, delete snapshots, or cancel the move or drain with --cancel"
+        elif paused := [name for name, health in _answers(facts) if health.get("no_room")]:
+            text += f"; it waits, because {_named(paused)} has no space for the missing data"
+            advice = "free space there, or add disks or hosts"
         yield (Problem if paused else Consequence)(DEGRADED, "recovery", text, advice)
     elif any(state["unfinished"] and not state.get("awaited") for state in states):
         if any(state["disabled"] for state in states):

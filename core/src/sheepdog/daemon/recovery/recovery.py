@@ -174,7 +174,7 @@ class Recovery:
         self.throttle, self.set_throttle, self.hurried = pace.throttle, pace.set_throttle, pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
-        self.disks_given_up = saved.disks_given_up
+        self.disks_given_up, self.awaited = saved.disks_given_up, deferral.awaited
         self.maintenance_changed, self.completed = loop.maintenance_changed, completion.completed
         self.run, self.stale, self.is_in_maintenance = self._runner.run, shared.index, deferral.is_in_maintenance
 
