@@ -141,10 +141,14 @@ def test_commands_beside_a_host_that_is_down(hosts):
         for line in harmless:
             hosts.type(1, line)
             works()
-        hosts.follow(*blocks("runbooks.md", "## Replace a disk"))
+        # This waits for the absent host, so the operator interrupts it, and repeats it at the end.
+        replacing = "dog node md replace --erase /dev/sdb /dev/sdc"
+        hosts.run(2, f"{replacing} >/dev/null 2>&1 & until dog node states | grep draining; do sleep 1; done; kill $!")
         works()
         hosts.cast = {2: 3}
         hosts.follow(blocks("runbooks.md", "## Replace a host")[1])
+        hosts.type(2, replacing)
+        assert len(hosts.json(2, "dog node md info")) == 1
 
     assert hosts.is_whole(1)
 
