@@ -421,8 +421,9 @@ class Sheep:
         schemes = Schemes({"copies": CopiesFactory(), **{name: AnyCode() for name in coders}}, self.state.codings)
         modules = dict.fromkeys(OUR_MODULES, lambda context: None)  # their rows may be set, and nothing acts on them
         data = DataPlane(
-            backend=self.backend, peers=self, objects=world.space, gateway=self, schemes=schemes, keys=VolumeKeys(None)
-        )
+            backend=self.backend, peers=self, objects=world.space, gateway=self, schemes=schemes, keys=VolumeKeys(None),
+            nodes_of=lambda *_: (),
+        )  # fmt: skip
         self.control = Control(
             state=self.state,
             driver=world.hub.driver(),
