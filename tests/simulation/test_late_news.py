@@ -4,7 +4,10 @@ import pytest
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.volume_io.object_requests import Part
+from sheepdog.model.ids import inode_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.results import Result
 
@@ -66,3 +69,26 @@ def test_guest_of_the_sheep_that_hears_last(change, late_s):
 
     with reaching(Part, "failed", lambda part, result: result == Result.READONLY):
         simulate(1, scenario, latency_s=(0.0001, 0.0003))
+
+
+def test_recovery_that_hears_of_a_volume_last():
+    """It has fetched the inode, as if the volume had the usual three replicas, and gives it up again."""
+
+    async def scenario(simulation):
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20)
+        vid = await simulation.client("dog").create_volume("disk", MiB, copies=2)
+        await simulation.settled()
+        inode = ShardKey(inode_oid(vid))
+        (late,) = (node for node in simulation.nodes if node.number not in simulation.copies_of(inode.oid, 2))
+        state = late.sheep.state
+        announcement = {"state": messages.pack_state(state.vdis.get(vid)), "old": 0, "used": 1}
+        state.vdis.forget(vid)
+        late.sheep.recovery.membership_changed(state.ring, False)
+        await simulation.until(lambda: late.open_store().exists(inode), "the surplus replica")
+
+        await late.sheep.control.vdis.steps._apply_added(announcement, state.me.id)
+
+        await simulation.until(lambda: not late.open_store().exists(inode), "its end")
+
+    simulate(1, scenario)

@@ -67,6 +67,8 @@ class VdiTable:
 
         If the node returns, its clients keep the volumes that they had open. This state is replicated.
         """
+        self.guessed: set[int] = set()
+        """Unknown vids whose objects recovery has placed by the cluster's defaults. The announcement may be late."""
         self.touched: set[int] = set()
         """Volumes that have changed, other than in their lock, since this sheep last saved the table."""
         self._families = Families()
@@ -304,6 +306,7 @@ class VdiTable:
     def clear(self) -> None:
         """Forgets all volumes, for a format."""
         self.born.clear()
+        self.guessed.clear()
         self.going.clear()
         self.in_use.clear()
         self.deleted.clear()

@@ -57,11 +57,19 @@ class VdiSteps:
         sequencer.register(CHANGED, self._apply_changed)
         settings.record_after(CREATED, UNDONE, DELETING, DELETED, ADDED, ALTERED)
 
+    def _announced(self, volume: VdiState) -> None:
+        """Recovery may have met the volume's first objects on faster nodes, and fetched some that belong elsewhere."""
+        vdis = self._state.vdis
+        vdis.put(volume)
+        if volume.vid in vdis.guessed:
+            vdis.guessed.remove(volume.vid)
+            self._backend.recovery.copies_changed(volume.vid, self._state.copies, volume.copies)
+
     async def _apply_prepare(self, fields: Fields, sender: NodeId) -> None:
         vid, base, retired = _vid(fields, "vid"), _vid(fields, "base"), messages.integer(fields, "retired")
         vdis = self._state.vdis
         self._names.forget(vid)
-        vdis.put(messages.unpack_state(fields.get("state")))
+        self._announced(messages.unpack_state(fields.get("state")))
         vdis.make(vid)
         if retired:
             self.retire(retired)
@@ -74,7 +82,7 @@ class VdiSteps:
         self._names.forget(vid)
         if "state" in fields:
             made = messages.unpack_state(fields["state"])
-            vdis.put(made)
+            self._announced(made)
             self._settings.volume_made(made.name)
         vdis.deleted.discard(vid)
         vdis.make(vid)
@@ -148,7 +156,7 @@ class VdiSteps:
         if old and old != state.vid:
             self.retire(old)
         self._names.forget(state.vid)
-        self._state.vdis.put(state)
+        self._announced(state)
         if messages.integer(fields, "used"):
             self._state.vdis.use(state.vid)
 

@@ -315,7 +315,7 @@ class Lister(Part):
         """
         locate, ranks = self._placer.locator(self._state.ring), defaultdict[int, list[ShardKey]](list)
         group, needed, shards = -1, 0, list[int]()
-        has_kept_ring = bool(self._state.ring.kept_zones)
+        has_kept_ring, vdis = bool(self._state.ring.kept_zones), self._state.vdis
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # lets other tasks run
@@ -323,6 +323,8 @@ class Lister(Part):
             keys = [key for index in indexes if index is not None and (key := ShardKey(oid, index)) not in here]
             if not keys or unwanted(oid):
                 continue
+            if vid_of(oid) not in vdis.schemes:
+                vdis.guessed.add(vid_of(oid))
             if each and oid >> SHIFT != group:
                 group, needed = oid >> SHIFT, self._placer.placement(oid).scheme.shards_to_read
                 shards = [bitmaps[group] for bitmaps in each if group in bitmaps]
