@@ -13,6 +13,7 @@ from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .outages import Scene
 from .test_summaries import FORGOTTEN_S, Disk, away, back
@@ -286,3 +287,25 @@ def test_node_that_leaves_an_epoch_after_a_volume_got_fewer_replicas(monkeypatch
         assert not simulation.nodes[2].notes._saved.lowered
 
     simulate(1, scenario, setup="init")
+
+
+def test_an_outdated_shard_helps_to_decode(monkeypatch):
+    """One host of three returns, and another fails before it has caught up. Only what changed meanwhile waits."""
+
+    async def scenario(simulation):
+        disk = await Disk().make(simulation, policy=0x11)
+        monkeypatch.setattr(Passes, "run", lambda *_: trio.sleep_forever())
+        await simulation.kill(2)
+        await trio.sleep(10)
+        changed = disk.led_by(0)
+        await disk.write([changed], b"y")
+        await simulation.restart(2)
+        await trio.sleep(10)
+        await simulation.kill(1)
+        await trio.sleep(10)
+        for oid in disk.oids:
+            response = await disk.client.request(Request(Op.READ_OBJ, oid=oid, data_length=1 << 20))
+            assert response.result == (Result.EIO if oid == changed else 0)
+            assert response.result or bytes(response.body).rstrip(b"\0") == b"x"
+
+    simulate(1, scenario, setup="init", recovery_delay_s=600, redundancies=[sheepdog_redundancy()])

@@ -7,7 +7,7 @@ import pytest
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.decide.coverage import covers
-from sheepdog.daemon.recovery.decide.newest import AskRing, AskShard, Search
+from sheepdog.daemon.recovery.decide.newest import AskRing, AskShard, AskUnchanged, Search
 from sheepdog.daemon.recovery.decide.validity import can_stand_by, excluded_in, keeps_all, standby_lasts
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.policy import CopyPolicy
@@ -26,7 +26,7 @@ SILENT, CORRUPT, LOSSY, REMOVED = (
 # ---- the newest version
 
 
-def verdict(epochs, members, versions, *, need=1, removed="", behind="", **known):
+def verdict(epochs, members, versions, *, need=1, removed="", behind="", quiet="", **known):
     """
     :param epochs: the object's nodes in each, from epoch 1 on. They are also the members; ``?`` is an unknown epoch.
     :param versions: by node, the epoch of its only version, or its answer.
@@ -40,8 +40,10 @@ def verdict(epochs, members, versions, *, need=1, removed="", behind="", **known
         while True:
             if isinstance(question := steps.send(reply), AskRing):
                 reply = rings[question.epoch - 1]
+            elif isinstance(question, AskUnchanged):
+                reply = names[question.node] in quiet
             elif not isinstance(question, AskShard):
-                reply = {IDS[name]: len(rings) for name in behind}
+                reply = {IDS[name]: len(rings) for name in behind if len(rings) < question.before}
             elif isinstance(reply := versions.get(names[question.node], 0), int):
                 reply = Answer(b"x" if reply >= question.epoch else None, reply)
     except StopIteration as end:
@@ -85,6 +87,10 @@ CASES = {
     "those that stayed come first": ("abc dbce dea", "abcde", {"a": 1, "b": 1, "c": 1}, {"need": 2}, "from bc"),
     "one that was away is needed": ("abc dbe dea", "abde", {"a": 1, "b": 1}, {"need": 2}, "from ab"),
     "but may lack a kept write": ("abc dbe dea", "abde", {"a": 1, "b": 1}, {"need": 2, "behind": "a"}, "awaits c"),
+    "an outdated shard does not fit": ("abc dbe ab", "ab", {"a": 1, "b": LIVE}, {"need": 2}, "awaits de"),
+    "unless a record shows no change": ("abc dbe ab", "ab", {"a": 1, "b": LIVE}, {"need": 2, "quiet": "b"}, "from ab"),
+    "that no shard has": ("abc de dea", "abcde", {"a": 1, "b": 1}, {"need": 2, "behind": "ab"}, "from ab"),
+    "unless an absent one may": ("abc de dea", "abde", {"a": 1, "b": 1}, {"need": 2, "behind": "ab"}, "awaits c"),
 }
 
 

@@ -383,13 +383,14 @@ class ShardUndo:
         await event.wait()
         return results[0]
 
-    async def missed(self, oid: int) -> tuple[int, set[NodeId]]:
+    async def missed(self, oid: int, before: int) -> tuple[int, set[NodeId]]:
         """The last epoch in which a change was kept without one of its nodes, or 0, and the members that have it.
 
+        :param before: only earlier epochs count.
         :raises TransportError: a member does not answer.
         """
         states = (await self._states(oid, 0)).values()
-        decisions = [state.missed for state in states if state.missed and state.missed.number]
+        decisions = [one for state in states if (one := state.missed) and one.number and one.epoch < before]
         if not decisions:
             return 0, set()
         number, epoch = max(decisions, key=lambda missed: missed.epoch)

@@ -135,7 +135,7 @@ class Recovery:
         # The parts that read, find and store single shards.
         answers: VersionServer = VersionServer(shared)
         self.batches = batches = Batches(shared)
-        self.finder = finder = Finder(shared, ring_of, lambda oid: gateway().striped.undo.missed(oid))
+        self.finder = finder = Finder(shared, ring_of, lambda *asked: gateway().striped.undo.missed(*asked))
         self._references = references = ReferenceChecker(state, shared, batcher, gateway)
         self._salvage = salvage = Salvage(shared, finder, references)
         standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)

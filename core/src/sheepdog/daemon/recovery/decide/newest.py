@@ -19,10 +19,13 @@ object's replica nodes in it was a member of a later clean epoch, even if that n
 time has been passed on, or belongs to an object that was removed since.
 
 For an erasure-coded object, the same walk collects shards until it has enough (``need``), because shards from epochs
-without a change fit together. But a node that died during a change may lack it, while the others have decided to keep
-it (``objects.striped_undo``). So the search uses shards of nodes that have been absent since only if the others are not
-enough, and then prefers the nodes that stayed longest. If there was such a decision, the node must show that it has the
-change. Otherwise its shard would decode to garbage, so the object waits for another node.
+without a change fit together. A node of an epoch can also show with its record of changes that there was none, so that
+the outdated shards of other nodes help to decode it. But a node that died during a change may lack it, while the others
+have decided to keep it (``objects.striped_undo``). So the search uses shards of nodes that have been absent since only
+if the others are not enough, and then prefers the nodes that stayed longest. If there was such a decision, the node
+must show that it has the change. Otherwise its shard would decode to garbage, so the object waits for another node. A
+decision does not count if no shard with its change is left. Nodes with outdated shards have made it then, in the
+absence of the others.
 """
 
 from __future__ import annotations
@@ -54,8 +57,17 @@ class AskShard(NamedTuple):
 class AskBehind(NamedTuple):
     """The reply has the members that may lack a change which was kept in their absence, and that decision's epoch."""
 
+    before: int = LIVE  # only decisions of earlier epochs count
 
-Steps: TypeAlias = Generator[AskRing | AskShard | AskBehind, Any, Found]  # Any: the reply to the question
+
+class AskUnchanged(NamedTuple):
+    """The reply is true if the node's record shows that the object has not changed there in ``epoch`` or later."""
+
+    node: NodeId
+    epoch: int
+
+
+Steps: TypeAlias = Generator[AskRing | AskShard | AskBehind | AskUnchanged, Any, Found]  # Any: the reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +98,9 @@ class Search:
         """Yields questions, takes their replies, and returns the verdict."""
         found = yield from (first := _Walk(self, None)).steps()
         if first.passed_over and len(found.parts) < self.need and not found.silent:
-            found = yield from _Walk(self, (yield AskBehind())).steps()
+            found = yield from _Walk(self, behind := (yield AskBehind())).steps()
+            while behind and not (found.parts or found.silent or found.awaited or found.corrupt):
+                found = yield from _Walk(self, behind := (yield AskBehind(min(behind.values())))).steps()
         assert not (found.removed and found.parts), "an object would return after its removal"
         return found
 
@@ -129,6 +143,7 @@ class _Walk:
                 return found
             absent = set(positions.values()) - self._present
             self._absent |= absent
+            is_unchanged = is_unchanged or (yield from self._ask_records(epoch, positions))
             if not is_unchanged and not self._gives_up_writes(epoch, absent):
                 break
         found.doubtful = found.doubtful or found.corrupt
@@ -186,6 +201,15 @@ class _Walk:
             else:
                 found.add(index, node, answer)
         return is_unchanged
+
+    def _ask_records(self, epoch: int, positions: Mapping[int, NodeId]) -> Generator[AskUnchanged, bool, bool]:
+        """Whether older shards fit those that were found. Every change reaches all nodes of an erasure code."""
+        search, found = self._search, self._found
+        if search.is_thin and epoch < search.epoch and found.parts and not found.silent:
+            for node in positions.values():
+                if node in self._present and (yield AskUnchanged(node, epoch)):
+                    return True
+        return False
 
     def _usable_answer(self, node: NodeId, index: int, epoch: int) -> Generator[AskShard, Answer | None, Answer | None]:
         """The node's answer; ``None`` if that neither is a part nor shows the lack of one."""

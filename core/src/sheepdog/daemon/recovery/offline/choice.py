@@ -118,7 +118,7 @@ class Chooser:
                     last = max((one.last for one in its), default=0)
                     question = steps.send(Answer(b"" if last >= reached else None, last, self._lossy(node, its)))
                 elif not isinstance(question, AskRing):
-                    question = steps.send({})  # ``stripes`` compares the undo records
+                    question = steps.send({})  # no record of changes is left, and ``stripes`` compares the undo records
                 elif ring := self._ring if question.epoch == now else self._ages.ring(question.epoch):
                     question = steps.send(ring)
                 else:

@@ -21,11 +21,13 @@ from typing import TypeAlias
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, Found
-from sheepdog.daemon.recovery.decide.newest import AskRing, AskShard, Search
+from sheepdog.daemon.recovery.decide.newest import AskBehind, AskRing, AskUnchanged, Search
+from sheepdog.daemon.recovery.peer_queries import RecordQuery
+from sheepdog.daemon.recovery.records.groups import Bitmaps, has
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.asking import Asker, Base, Receive
-from sheepdog.errors import TransportError
+from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
@@ -33,10 +35,11 @@ from sheepdog.model.ring import Ring
 logger = logging.getLogger(__name__)
 
 RINGS_MAX = 4096
+RECORDS_MAX = 16
 
 # The ring of an epoch, or None if no member knows it. Raises TransportError if only a silent member may know it.
 RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]
-MissedOf: TypeAlias = Callable[[int], Awaitable[tuple[int, set[NodeId]]]]  # as ``ShardUndo.missed``
+MissedOf: TypeAlias = Callable[[int, int], Awaitable[tuple[int, set[NodeId]]]]  # as ``ShardUndo.missed``
 Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
@@ -51,10 +54,12 @@ class Finder(Asker):
         super().__post_init__()
         self._rings: dict[int, Ring] = {}
         self._unknown: dict[int, int] = {}  # for an epoch that no member knew, the epoch in which they were asked
+        self._records: dict[tuple[NodeId, int], Bitmaps | None] = {}  # by node and first epoch; ``None``: cannot tell
+        self._records_in = 0  # the epoch in which they were sent
 
     def forget_rings(self) -> None:
         """Clears the cache of rings, because the epoch log belongs to another cluster now, or has more epochs."""
-        self._rings, self._unknown = {}, {}
+        self._rings, self._unknown, self._records = {}, {}, {}
 
     async def ring(self, epoch: int) -> Ring | None:
         """As ``RingOf``, with a cache."""
@@ -99,7 +104,7 @@ class Finder(Asker):
             self._shared.removed_nodes, (state.me.id if skip_own else None, progress.lossy), state.thin,
         )  # fmt: skip
         steps, trouble = search.steps(), TransportError()
-        reply: Answer | Ring | dict[NodeId, int] | None = None
+        reply: Answer | Ring | dict[NodeId, int] | bool | None = None
         while True:
             try:
                 question = steps.send(reply)
@@ -111,8 +116,11 @@ class Finder(Asker):
                 reply = await self.ring(question.epoch)
                 continue
             self._still(search.epoch)
-            if not isinstance(question, AskShard):
-                reply = await self._behind(oid)
+            if isinstance(question, AskUnchanged):
+                reply = await self._is_unchanged(oid, *question)
+                continue
+            if isinstance(question, AskBehind):
+                reply = await self._behind(oid, question.before)
                 continue
             try:
                 reply = await ask(question.node, ShardKey(oid, question.shard), placement, question.epoch)
@@ -123,9 +131,24 @@ class Finder(Asker):
             raise trouble
         return found
 
-    async def _behind(self, oid: int) -> dict[NodeId, int]:
+    async def _is_unchanged(self, oid: int, node: NodeId, epoch: int) -> bool:
+        """Answers ``AskUnchanged``. A record is complete for an earlier epoch once its node has reached this one."""
+        now = self._state.epoch
+        if self._records_in != now or len(self._records) > RECORDS_MAX:
+            self._records, self._records_in = {}, now
+        if (node, epoch) not in (records := self._records):
+            try:
+                answer = await self._ask(node, RecordQuery(self._state.ctime, epoch - 1))
+            except RequestError:  # from a release without a record
+                return False
+            if answer["epoch"] < now:
+                raise TransportError(f"node {node.text} has not reached epoch {now}")
+            records[node, epoch] = answer.get("changed")
+        return (changed := records[node, epoch]) is not None and not has(changed, oid)
+
+    async def _behind(self, oid: int, before: int) -> dict[NodeId, int]:
         """The members that may lack a change which was kept in their absence, and the epoch of that decision."""
-        epoch, having = await self._missed(oid)
+        epoch, having = await self._missed(oid, before)
         if not epoch:
             return {}
         if (ring := await self.ring(epoch)) is not None:
