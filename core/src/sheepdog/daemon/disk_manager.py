@@ -362,6 +362,7 @@ class DiskManager:
 
         def work() -> LocalStores:
             stores = bay.open(found, mark)
+            self._data_path.prepare_store(stores.first)
             if scope.cancel_called:  # a disk has hung meanwhile
                 bay.close(stores, stores.first)
             return stores

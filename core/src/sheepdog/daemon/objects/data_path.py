@@ -30,6 +30,7 @@ from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.write_cache import IntentFile, WriteCache
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -87,6 +88,11 @@ class DataPath:
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, batcher)
         self.changed_ranges = ChangedRanges(dispatcher, placer, primary, peers, shards)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
+
+    def prepare_store(self, store: LocalStore) -> None:
+        """Precedes ``store_reopened``, on a worker thread."""
+        assert self._cache is not None, "a gateway has no store"
+        self._cache.flush_left(store)
 
     def store_reopened(self) -> None:
         """Continues as after a crash, because the node has opened its store again."""

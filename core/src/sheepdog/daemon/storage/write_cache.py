@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import StoreError
 from sheepdog.wire.results import Result
@@ -52,7 +53,7 @@ class IntentFile(Protocol):
 
 
 class WriteCache:
-    """All methods are called on the event loop."""
+    """All methods but ``flush_left`` are called on the event loop."""
 
     def __init__(self, shards: Shards, file: IntentFile, start: int, now: float) -> None:
         """Takes over what the previous process left. Blocks if that one crashed.
@@ -63,16 +64,32 @@ class WriteCache:
         self._file = file
         self._sync_waiters: list[Done] = []  # of the sync that runs
         self._next_waiters: list[Done] = []
+        self.flush_left(shards.store)
         self.restart(start, now)
+
+    def _saved_words(self) -> list[int]:
+        found = self._file.read_intents()[:INTENTS_BYTES]
+        return [word for (word,) in _WORD.iter_unpack(found[: len(found) - len(found) % _WORD.size])] or [0]
+
+    def flush_left(self, store: LocalStore) -> None:
+        """Flushes the cached writes that a store from before a ``restart`` has left. Blocks.
+
+        They are in the page cache, where a resync would take them for durable.
+        """
+        if not store.is_absent and (keys := [ShardKey(oid, REPLICA) for oid in self._saved_words()[1:] if oid]):
+            logger.info("%d objects of write-back volumes may have lost unflushed writes", len(keys))
+            try:
+                store.checked.sync(keys)  # a new log does not know what its predecessor left unflushed
+            except StoreError as error:
+                logger.error("cannot flush the objects of write-back volumes: %s", error)
 
     def restart(self, start: int, now: float) -> None:
         """Forgets all but the intents on the disk, as a crash does. Other nodes notice that by the verifier."""
         self._now = now  # of the last tick
-        found = self._file.read_intents()[:INTENTS_BYTES]
-        words = [word for (word,) in _WORD.iter_unpack(found[: len(found) - len(found) % _WORD.size])] or [0]
+        words = self._saved_words()
         self._slots = {oid: slot for slot, oid in enumerate(words) if slot and oid}
         self._free = [slot for slot in range(INTENTS_MAX, 0, -1) if slot >= len(words) or not words[slot]]
-        self._image = bytearray(found[: _WORD.size * len(words)].ljust(_WORD.size, b"\0"))  # of the file
+        self._image = bytearray().join(map(_WORD.pack, words))  # of the file
         self.crashed = tuple(self._slots)
         """The objects whose replicas may differ because the previous process did not stop cleanly."""
         self.verifier = max(words[0] + 1, start) if self.crashed or not words[0] else words[0]
@@ -90,17 +107,6 @@ class WriteCache:
         waiters, self._sync_waiters, self._next_waiters = self._sync_waiters + self._next_waiters, [], []
         for done in waiters:
             done(Result.NETWORK_ERROR, None)
-        if self.crashed and not self._shards.store.is_absent:
-            self._sync_page_cache()
-
-    def _sync_page_cache(self) -> None:
-        """A killed process leaves cached writes in the page cache, where a resync would take them for durable."""
-        logger.info("%d objects of write-back volumes may have lost unflushed writes", len(self.crashed))
-        store = self._shards.store.checked  # a new log does not know what its predecessor left unflushed
-        try:
-            store.sync([ShardKey(oid, REPLICA) for oid in self.crashed])
-        except StoreError as error:
-            logger.error("cannot flush the objects of write-back volumes: %s", error)
 
     # ---- writes
 
