@@ -4,6 +4,7 @@ import errno
 import os
 import re
 
+from sheepdog.daemon.storage.disk_watch import PROBE_FILE, TIMED_FILE
 from sheepdog.errors import RequestError
 from sheepdog.wire.opcodes import Op
 
@@ -59,7 +60,8 @@ class LostDisks:
         while disk.hangs:
             sleep(0.1)
         sleep(disk.flush_s[1])  # a flush that was under way has ended
-        assert not hole.root.entries, f"{host.name} has written into the empty mount point {path}"
+        found = hole.root.entries.keys() - {PROBE_FILE, TIMED_FILE}  # a power cut may interrupt a probe
+        assert not found, f"{host.name} has written {found} into the empty mount point {path}"
         if is_replaced := chance.random() < 0.3:
             disk = FileSystem(host, DISK_BYTES)
             world.damaged.add(host.name)
