@@ -279,7 +279,10 @@ class Operator:
         """``finish`` removes the host."""
         needed = max(REDUNDANCIES[name][0] for name in self.world.plan.redundancies)
         if len(self._storing()) > max(needed, 3) and not self.draining:
-            self.draining.append(host := self._pick(self._storing()))
+            host, plan = self._pick(self._storing()), self.world.plan
+            if sum(plan.class_of(one.number) == plan.disk_class for one in self._storing() if one is not host) < needed:
+                return
+            self.draining.append(host)
             self.offer(f"drain {host.name}", "drain_host", host.address)
 
     def remove(self):

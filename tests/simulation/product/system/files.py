@@ -227,7 +227,7 @@ def map_memory(number, length, *arguments, _real=mmap.mmap, **options):
     file = _file(number)
     assert file.system.volatile and length == file.size, "a disk can block a store into its mapping"
     if not hasattr(file, "memory"):
-        file.memory = _real(-1, length)
+        file.memory = _real(-1, length, mmap.MAP_PRIVATE)  # the runs on one cluster are forks
     return file.memory
 
 
