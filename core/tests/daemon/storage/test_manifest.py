@@ -345,3 +345,12 @@ def test_a_write_error_at_the_start(host, monkeypatch):
 
     assert 1 in host.start().first.small_writes.undo_left.marks and not host.stores.is_outdated
     host.stop()
+
+
+def test_a_clean_stop_keeps_what_the_node_knows_of_primaries(host):
+    """Only then does its lack of an undo record show that it has missed a write which was under way."""
+    host.write()
+    for _ in range(2):
+        host.stop()
+        assert 1 in host.start().first.log.undo_left.marks and not host.stores.is_outdated
+    host.stop()

@@ -593,19 +593,26 @@ class Journal:
                 raise trouble
             self._news.wait()
 
-    def finish(self) -> None:
-        """Flushes all shards at a clean stop, and removes the files unless a rollback or a rebuild needs them."""
+    def finish(self, *, keeps_marks: bool = False) -> None:
+        """Flushes all shards at a clean stop, and removes the files unless a rollback or a rebuild needs them.
+
+        :param keeps_marks: they also stay as proof that a change which was under way has not arrived here.
+        """
         undo = self.undo()
-        keep = bool(undo.missed) or any(record.undoing for record in undo.records.values())
+        is_needed = bool(undo.missed) or any(record.undoing for record in undo.records.values())
         try:
-            if keep:
+            if keep := is_needed or bool(keeps_marks and undo.marks):
                 self._keep_only_undo()
             else:
                 self.empty()
         except (StoreError, OSError) as error:
             logger.error("journal: %s; keeping its files until the next start", error)
-            keep = True
+            keep = is_needed = True
+        is_sound = not self.failed
         self.close(remove=not keep)
+        if keep and is_sound and not is_needed:  # the loss of these files would lose no write
+            self._ends.emptying((0, 1))
+            self._ends.closed()
 
     def _keep_only_undo(self) -> None:
         """As ``empty``, but the files keep the undo state at every moment."""

@@ -134,7 +134,7 @@ class LogEnds:
             self._lost = False
 
     def closed(self) -> None:
-        """Records that the files of the log are gone, and that the store has all their changes."""
+        """Records that the store has all changes of the log, so that its files may be gone."""
         with self._lock:
             self._retry_at = 0
             self._list(is_open=False)

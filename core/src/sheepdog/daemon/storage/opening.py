@@ -254,7 +254,7 @@ class LocalStores:
             self._journal.finish()
             if self._journal.gone:
                 note_journal_place(self._base, None)
-        self._small_writes.finish()
+        self._small_writes.finish(keeps_marks=self._is_thin())  # a classic store must suit the original
         store.close()
 
 

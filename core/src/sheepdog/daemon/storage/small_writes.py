@@ -144,10 +144,10 @@ class SmallWriteLog:
             self._given_up = True
             return self._made
 
-    def finish(self) -> None:
+    def finish(self, *, keeps_marks: bool = False) -> None:
         """See ``Journal.finish``."""
         if self._made is not None:
-            self._made.finish()
+            self._made.finish(keeps_marks=keeps_marks)
 
 
 class UndoLog(CodedLog):
