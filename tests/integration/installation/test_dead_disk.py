@@ -62,6 +62,7 @@ def test_a_guest_outlives_the_only_disk_of_its_host(hosts):
 def test_hosts_of_release_1_4_outlive_their_disks_after_the_upgrade(hosts, tmp_path):
     """The guide upgrades the hosts under a guest, and repairs their units, so a boot no longer needs the data disk."""
     hosts.release = install_release("1.4.0", tmp_path / "released").parent
+    hosts.values["$(dog vdi drive web01)"] = DRIVE.replace("guest", "web01")  # that release lacks the command
     hosts.start_tutorial()
     assert "sheepdog-disks" in hosts.run(2, "systemctl show -P RequiresMountsFor sheepdog").stdout.decode()
     steps, finish, *_ = blocks("upgrade.md")

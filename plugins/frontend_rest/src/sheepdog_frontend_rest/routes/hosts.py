@@ -32,6 +32,12 @@ async def start_maintenance(
     return await api.start_maintenance(host, duration_s)
 
 
+@routes("GET", "/hosts/{host}/maintenance/plan")
+async def plan_maintenance(api: Api, host: Host) -> list[NodeState]:
+    """Makes the checks of a maintenance, and changes nothing."""
+    return await api.plan_maintenance(host)
+
+
 @routes("DELETE", "/hosts/{host}/maintenance")
 async def end_maintenance(api: Api, host: Host) -> list[NodeState]:
     """Ends the maintenance. If the host is down, the rebuild starts."""
