@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sheepdog.api import file_io
-from sheepdog_store_packs import checksums, index, log_format, records, replay, stamps
+from sheepdog_store_packs import checksums, index, kept_writes, log_format, records, replay, stamps
 from sheepdog_store_packs.constants import OFFSET_MASK, PACKS
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
 
@@ -114,3 +114,11 @@ def packed_shards(disk: Path) -> list[PackedShard]:
     found: dict[Name, Row | None] = {records.name_of(*row[:4]): Row(*row[4:]) for row in rows}
     found |= replay.rows_of(log.records).shards
     return [PackedShard(directory, name, Layout.of(row)) for name, row in found.items() if row is not None]
+
+
+def forget_kept_writes(root: Path) -> None:
+    """Frees the shared memory that killed nodes have left for the disks below that directory, as a reboot would."""
+    for directory, _, _ in os.walk(root):
+        if os.path.basename(directory) == PACKS:
+            with suppress(OSError):
+                os.unlink(kept_writes.path_for(directory))

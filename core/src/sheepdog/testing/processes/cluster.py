@@ -301,6 +301,8 @@ class SheepCluster:
         for sheep in self.sheep:
             sheep.release()
         self._services.close()
+        with suppress(ImportError):  # the store is a plugin
+            import_module("sheepdog_store_packs.testing").forget_kept_writes(self.base)
         if self._owns_base:
             shutil.rmtree(self.base, ignore_errors=True)
 
