@@ -324,7 +324,7 @@ class Sheep:
         self._changed_blocks = GatewayChangedBlocks(self.volumes, self.decrypted_volumes, path.changed_ranges.find)
         self._contents: GatewayContents = GatewayContents(self.volumes, self.decrypted_volumes, self._changed_blocks)
         self.traced_volumes = TracedVolumes(self.decrypted_volumes, self.spans)
-        self.waits = Waits(self.state, self.control.absentees, clock, self.spawn)
+        self.waits = Waits(self.state, self.control.absentees, clock, self.spawn, repairs.compare)
         settings.follow(REMOVED, lambda _: self.waits.changed())
         self._guest_volumes = partial(GuestVolumes, self.traced_volumes, self.waits)
         self.host_paths: NodePaths = NodePaths(

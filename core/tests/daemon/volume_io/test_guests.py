@@ -30,7 +30,7 @@ class Scene:
         self.errors, self.absent, self.attempts, self.now_s, self.step_s, self.outcomes = errors, absent, 0, 0, 0, []
         self.state = SheepState(Node(NodeId.of("10.0.0.1", 7000)))
         self.state.flags, self.state.status = ClusterFlag.THIN, ClusterStatus.OK
-        self.waits = Waits(self.state, self, SimpleNamespace(monotonic=lambda: self.now_s), tasks.start_soon)
+        self.waits = Waits(self.state, self, SimpleNamespace(monotonic=lambda: self.now_s), tasks.start_soon, self.of)
         self.guest = guests.GuestVolume(self, self.waits)
 
     async def of(self, _):
@@ -86,6 +86,22 @@ async def test_lost_data_is_an_error():
     async with scene_of([StoreError()] * 5) as scene:
         scene.send()
         assert isinstance(await scene.outcome(), StoreError) and scene.attempts == 2
+
+
+async def test_objects_are_repaired_before_the_last_attempt():
+    """Each replica may have another bad block in the request's range. A repair that is deferred is repeated."""
+    (error := StoreError()).objects, asked = (7,), []
+
+    async def repair(oid):
+        asked.append(oid)
+        if len(asked) == 1:
+            raise TransportError()
+        scene.errors.clear()
+
+    async with scene_of([error] * 5) as scene:
+        scene.waits._repair = repair
+        scene.send()
+        assert await scene.outcome() is None and asked == [7, 7]
 
 
 @pytest.mark.parametrize("error", [StoreFull(), VdiNotFound()])

@@ -5,7 +5,8 @@ failed is repeated as a whole, from above all other layers. While it waits it ho
 other commands continue.
 
 It waits while a host or disk that may return could have its data (``cluster.absentees``), and is tried again whenever
-the cluster changes. It fails when it has failed twice under one view in which nothing is awaited.
+the cluster changes. It fails when it has failed twice under one view in which nothing is awaited. In between, its
+objects are repaired, because each shard may have a bad block in its range although no block is lost.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PAUSE_S_FIRST, PAUSE_S_MAX = 0.25, 64.0  # between attempts under one view; each is four times the one before
+REPAIR_PAUSES_S = (0.0, 0.25, 1.0, 4.0)  # before each attempt; a resync or a new epoch defers a repair
 WATCH_S = 1.0  # between checks of the clients that wait
 DISK_WATCHES = 5  # after so many, the awaited disks are checked too, because a node gives one up without an epoch
 _PASSING = RETRYABLE - {Result.SHUTDOWN, Result.KILLED, Result.WAIT_FOR_FORMAT}
@@ -53,7 +55,17 @@ class _Wait:
 class Waits:
     """The requests of this sheep's guests that wait."""
 
-    def __init__(self, state: SheepState, absentees: Absentees, clock: Clock, spawn: Spawn) -> None:
+    def __init__(
+        self,
+        state: SheepState,
+        absentees: Absentees,
+        clock: Clock,
+        spawn: Spawn,
+        repair: Callable[[int], Awaitable[object]],
+    ) -> None:
+        """:param repair: is ``Repairs.compare``."""
+        self._repair = repair
+        self._repairing: dict[int, anyio.Event] = {}
         self._state = state
         self._absentees = absentees
         self._clock = clock
@@ -116,6 +128,9 @@ class Waits:
                         await wait.wake.wait()
                 elif is_fresh and view == self._view:
                     break
+                elif error.result == Result.EIO:
+                    for oid in error.objects:
+                        await self._have_repaired(oid)
                 if self._state.status in (ClusterStatus.SHUTDOWN, ClusterStatus.KILLED):
                     raise error_for(Result.SHUTDOWN)
                 if not is_wanted():
@@ -128,6 +143,24 @@ class Waits:
             raise error
         finally:
             del self._waiting[wait]
+
+    async def _have_repaired(self, oid: int) -> None:
+        """Returns when the object is repaired as far as possible. Requests for one object share a repair."""
+        if (ended := self._repairing.get(oid)) is not None:
+            return await ended.wait()
+        ended = self._repairing[oid] = anyio.Event()
+        try:
+            for pause_s in REPAIR_PAUSES_S:
+                await anyio.sleep(pause_s)
+                try:
+                    await self._repair(oid)
+                    return
+                except SheepdogError as error:
+                    if error.result not in _PASSING:
+                        return
+        finally:
+            del self._repairing[oid]
+            ended.set()
 
     async def _find_absentees(self, wait: _Wait, error: SheepdogError) -> None:
         wait.objects = error.objects
