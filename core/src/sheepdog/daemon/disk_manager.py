@@ -196,16 +196,18 @@ class DiskManager:
     async def run(self) -> None:
         """Watches the disks until cancelled."""
         complaint = ""
+        if self._bay.stores is not None:
+            self._wake.set()  # a disk may be replaced while the node waits for the others
         while True:
             with anyio.move_on_after(POLL_S if self._state.lacks_disks else WATCH_S):
                 await self._wake.wait()
             self._wake = anyio.Event()
-            if not (self._is_loaded and self._identity.outlives_disks):
+            if not (self._identity.outlives_disks and (self._is_loaded or self._bay.stores is not None)):
                 continue
             try:
                 async with self._changing:
                     await (self._try_disks() if self._bay.stores is None else self._watch_places())
-                for path, disk in self._identity.disks().items():
+                for path, disk in self._identity.disks().items() if self._is_loaded else ():
                     if disk.valid_until and path not in self._held():
                         await self._readmit(path, disk)
             except SheepdogError as error:
