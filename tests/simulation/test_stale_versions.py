@@ -1,9 +1,12 @@
 """Marking a shard stale, or omitting that, loses no write, whatever else happens to the shard or the node meanwhile."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.catalog import vdi
 from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.run import stale_marker
 from sheepdog.daemon.recovery.run.passes import Passes
@@ -17,6 +20,12 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .outages import Scene
 from .test_summaries import FORGOTTEN_S, Disk, away, back
+
+
+@pytest.fixture(autouse=True)
+def counts_change_within_an_epoch(monkeypatch):
+    """As in a classic cluster, or in one whose upgrade is not finished."""
+    monkeypatch.setattr(vdi, "Feature", SimpleNamespace(RECODING=None))
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from sheepdog.daemon.catalog.map_leases import MapLeases
 from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, PendingChildren
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
-from sheepdog.daemon.catalog.vdi_steps import ALTERED, CHANGED, VdiSteps
+from sheepdog.daemon.catalog.vdi_steps import ALTERED, CHANGED, SWITCH, VdiSteps
 from sheepdog.daemon.catalog.volume_users import Users
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
@@ -43,6 +43,7 @@ from sheepdog.errors import (
     VdiNotFound,
 )
 from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.features import Feature
 from sheepdog.model.ids import index_of, inode_oid, is_data, vid_of
 from sheepdog.model.inode import (
     MAP_ENTRIES,
@@ -320,6 +321,18 @@ class Vdis(Lookups):
                 raise ReadOnlyObject(f"vid={vid:x} has become a snapshot")
             if header.name and header.nr_copies != copies:
                 await self.objects.write(inode_oid(vid), NR_COPIES_OFFSET, bytes([copies]))
+            state, known = self.state, self.state.vdis.get(vid)
+            # Without a new epoch, a write can miss a replica that a faster node has just fetched.
+            while state.thin and Feature.RECODING in state.needed_features and known and known.copies != copies:
+                epoch = state.epoch
+                try:
+                    await lock.change(SWITCH, token="", epoch=epoch, copies=copies, policy=0, vids=[vid])
+                except RequestError:
+                    if state.epoch == epoch:
+                        raise
+                else:
+                    await lock.finish(CHANGED, vid=vid)
+                    return
             await lock.finish(ALTERED, vid=vid, copies=copies, shift=shift)
 
     # ---- deletion

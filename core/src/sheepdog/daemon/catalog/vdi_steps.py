@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 
 ADDED = "vdi.added"  # NOTIFY_VDI_ADD
 ALTERED = "vdi.altered"
+SWITCH = "vdi.switched"  # as ALTERED, with a new epoch (``management.scheme_switch``)
 CHANGED = "vdi.changed"  # the header of a volume: each sheep that caches it reads it again
 
 

@@ -18,7 +18,7 @@ import anyio
 
 from sheepdog.daemon.catalog.deleted_inode import leave_header
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.catalog.vdi_steps import CHANGED
+from sheepdog.daemon.catalog.vdi_steps import CHANGED, SWITCH
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller
@@ -36,7 +36,6 @@ from sheepdog.model.reshaping import Pass, replicas_between
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
-SWITCH = "vdi.switched"
 POLL_S = 0.1
 VIDS_MAX = 4000  # in one broadcast
 
