@@ -81,6 +81,15 @@ CASES = [
         "read_errors", ["a read meets a bad sector", "a read meets a passing error", "a read ends before an error"],
         hosts=THREE, redundancies=("3",), faults=("bad_sectors", "read_errors"),
     ),
+    case(
+        "scattered", ["an object is repaired by block"],
+        hosts=THREE, redundancies=("2:1", "3"), faults=("bad_sectors", "kill"),
+    ),
+    case(
+        "alter_copies", ["command alter_copies"],
+        hosts=(PLAIN,) * 4, redundancies=("3", "2"), faults=("kill",), commands=("alter_copies",),
+    ),
+    case("compare", ["command compare"], hosts=THREE, redundancies=("2:1",), faults=("kill",), commands=("compare",)),
     case("short_reads", ["a read is short"], hosts=THREE, redundancies=("2:1",), faults=("short_reads",)),
     case(
         "failing_writes", ["a write fails", "a page of a failed flush is lost"],

@@ -5,12 +5,13 @@ A command about volumes is repeated until it succeeds. The cluster may refuse on
 
 import os
 from contextlib import closing, nullcontext, suppress
+from dataclasses import replace
 
 import cbor2
 
 from sheepdog.client import admin, orders
 from sheepdog.client.management import Client
-from sheepdog.client.volume import Inode, Piece, Volume
+from sheepdog.client.volume import VDI_STATE_VARIANT, Inode, Piece, Volume
 from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.policy import CopyPolicy
@@ -226,6 +227,41 @@ class Operator:
         if len(plan.redundancies) > 1 and not all(":" in one for one in plan.redundancies):
             volume, redundancy = self._pick(self.world.volumes), self._pick(plan.redundancies)
             self.offer(f"move {volume.volume} to {redundancy}", "move_volume", volume.volume, redundancy=redundancy)
+
+    def alter_copies(self):
+        """As ``dog vdi alter-copy``, which takes only a volume without relatives."""
+        if {"2", "3"} <= set(self.world.plan.redundancies) and "move" not in self.world.plan.commands:
+            volume, copies = self._pick(self.world.volumes), self.random.choice((2, 3))
+
+            def attempt():
+                with self._session(self._routes.choice(self.world.members())) as session:
+                    inode = Inode.read(session.call, self.call("get_volume", volume.volume).vid, header_only=True)
+                    if not (header := inode.header).parent_vdi_id:
+                        inode.write_header(replace(header, nr_copies=copies))
+                        variant = VDI_STATE_VARIANT.pack(0, header.vdi_id, copies, 0, 0, header.block_size_shift)
+                        session.demand(Op.ALTER_VDI_COPY, None, variant=variant)
+
+            self.insist(f"give {volume.volume} {copies} replicas", attempt)
+
+    def compare(self):
+        """A backup copies only the ranges that the cluster names, so two snapshots must be equal outside them."""
+        if len(self.world.snapshots) < 2:
+            self.snapshot()
+        if len(self.world.snapshots) >= 2:
+            new, old = images = self.random.sample(self.world.snapshots, 2)
+            references = [(image.volume, image.tag) for image in images]
+            ranges = self.insist(
+                f"compare {new.export} with {old.export}", lambda: self.call("changed_blocks", *references)
+            )
+            for image in images:
+                read_image(self.world, image)
+            for begin in new.content.keys() & old.content.keys():
+                wanted, patched = new.content[begin], bytearray(old.content[begin])
+                for one in ranges:
+                    part = slice(max(one.offset - begin, 0), max(one.offset + one.length - begin, 0))
+                    patched[part] = bytes(len(wanted[part])) if one.zero else wanted[part]
+                common = min(len(wanted), len(old.content[begin]))
+                assert patched[:common] == wanted[:common], f"{new.export} has changed near {begin}, outside {ranges}"
 
     # ---- hosts
 

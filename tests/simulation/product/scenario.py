@@ -16,6 +16,7 @@ from .faults import Faults
 from .guests import read_image
 from .lost_disks import replace_damaged_disks
 from .plan import PREALLOCATED, WITNESS, WRITE_BACK
+from .scattered import scatter
 from .system.kernel import kernel, sleep
 
 WINDOW_S = (0.05, 1.0, 6.0)  # the faults and commands of a round begin within one of these times
@@ -172,6 +173,13 @@ class Scenario:
         world = self.world
         for guest in [guest for volume in world.volumes for guest in volume.guests]:
             guest.stop()
+        if "bad_sectors" in world.plan.faults and not (world.damaged or world.lacks_files):
+            self._heal()
+            world.count("fault", "scattered")
+            scatter(world, self.random)
+            if self.random.random() < 0.3:
+                Faults(world, self.random).outage(world.members()[0])
+                self._heal()
         self._read_everything(world.members())
         nodes = [node for node in world.nodes() if node.host.layout != WITNESS]
         for node, result in zip(nodes, self.operator.scrub(nodes), strict=True):

@@ -21,7 +21,7 @@ class Rules:
     """Is made before the first node starts."""
 
     def __init__(self, world):
-        watch = Watch(world)
+        self.watch = watch = Watch(world)
         self.healed = Healed(watch)
         self.raft = Raft(world)
         Packs(watch)
