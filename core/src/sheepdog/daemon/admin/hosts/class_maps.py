@@ -89,7 +89,8 @@ class ClassMaps:
         while (classes := state.ring.classes).sizes:
             me, own = state.me.id.text, self.own_sizes()
             sizes = {name: _with_size(its, me, own.get(name, 0)) for name, its in classes.sizes.items()}
-            if sizes != classes.sizes and state.serving and state.settings_complete:
+            # A node without its disks keeps its entry like an absent one. A new map would end the kept ring.
+            if sizes != classes.sizes and state.serving and state.settings_complete and not state.lacks_disks:
                 try:
                     await self.change(state.epoch, replace(classes, sizes=sizes))
                     logger.info("announced the disk classes of this sheep: %s", ", ".join(own) or "none")
