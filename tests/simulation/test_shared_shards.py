@@ -5,7 +5,7 @@ import random
 import pytest
 
 from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.recovery.transfer import fingerprints, patch_bases
+from sheepdog.daemon.recovery.transfer import batches, fingerprints
 from sheepdog.errors import InvalidParameters
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -53,7 +53,7 @@ def shard_indexes(node):
 @pytest.mark.parametrize("trouble", slow_except([None, "older release", "the relative changes"], None))
 def test_generations(monkeypatch, tmp_path, trouble):
     """Where a node cannot name or keep a base, it gets whole shards."""
-    ask, closest = Censuses.ask, patch_bases.closest
+    ask, closest = Censuses.ask, batches.closest
 
     async def old(censuses, node, question):
         if question["do"] == "relative":

@@ -11,8 +11,9 @@ import pytest
 
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.recovery import shared_state
 from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.recovery.run import fetch_loop, run_state
+from sheepdog.daemon.recovery.run import fetch_loop
 from sheepdog.daemon.recovery.run import pace as recovery_pace
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreFull
 from sheepdog.model.ids import attribute_oid, data_oid
@@ -424,7 +425,7 @@ async def test_guests_resume_before_the_pass_over_the_store(make_store, monkeypa
 
         await w.sheep[1].objects.write(oid, 0, b"new")
 
-        assert [plane.recovery.status().phase for plane in w.sheep[1:]] == [run_state.PREPARING] * 2
+        assert [plane.recovery.status().phase for plane in w.sheep[1:]] == [shared_state.PREPARING] * 2
         monkeypatch.setattr(recovery_pace, "HEAD_START_S", 0.0)
         await w.recovered()
         assert w.content(2, oid) == b"new".ljust(OBJECT, b"\0")

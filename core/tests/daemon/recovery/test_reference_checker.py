@@ -39,12 +39,8 @@ def year(maps):
     state.vdis.put(VdiState(vid=1, deleted=True))
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
-    return ReferenceChecker(
-        state,
-        SharedState(state, *[None] * 9, Notes(), DivergentObjects(), False, True),
-        nullcontext(),
-        lambda: maps,
-    )
+    shared = SharedState(state, *[None] * 4, nullcontext(), *[None] * 4, Notes(), DivergentObjects(), False, True)
+    return ReferenceChecker(shared, lambda: maps)
 
 
 async def test_what_the_next_snapshot_does_not_name_nobody_names():

@@ -62,7 +62,7 @@ class Recovery(Protocol):
         """Serves a recovering sheep: ``answer(result, content, variant)`` gets this node's version of the shard."""
 
     def patch(self, key: ShardKey, base: int, patch: Buffer, done: Callable[[int, Any], None], *, size: int) -> None:
-        """Makes the live shard, of ``size`` bytes, from that base and the patch (``recovery.transfer.patch_bases``)."""
+        """Makes the live shard, of ``size`` bytes, from that base and the patch (``recovery.transfer.patch``)."""
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """The result, variant and body of the response to a sheep that asks for this node's recovery progress."""

@@ -45,10 +45,9 @@ from sheepdog.daemon.recovery.run.passes import Crowding, Passes
 from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.daemon.recovery.run.returning import Returning, SavedProgress
-from sheepdog.daemon.recovery.run.run_state import PREPARING, RECOVERING, Causes, RunState
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
 from sheepdog.daemon.recovery.run.sweep import Sweeper
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.recovery.shared_state import PREPARING, RECOVERING, Causes, RunState, SharedState
 from sheepdog.daemon.recovery.state import ABSENT, SERVING
 from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
@@ -136,7 +135,7 @@ class Recovery:
         answers: VersionServer = VersionServer(shared)
         self.batches = batches = Batches(shared)
         self.finder = finder = Finder(shared, ring_of, lambda *asked: gateway().striped.undo.missed(*asked))
-        self._references = references = ReferenceChecker(state, shared, batcher, gateway)
+        self._references = references = ReferenceChecker(shared, gateway)
         self._salvage = salvage = Salvage(shared, finder, references)
         standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)
         self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake)

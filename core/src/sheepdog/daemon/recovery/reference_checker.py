@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
-
-import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.recovery.decide.answers import LIVE
-from sheepdog.daemon.recovery.shared_state import SharedState
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.hashing import vdi_hash
@@ -26,12 +22,9 @@ STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hypervolume
 
 
 @dataclass(eq=False, repr=False)
-class ReferenceChecker:
+class ReferenceChecker(Part):
     """Answers from the volume table and from inodes."""
 
-    _state: SheepState
-    _shared: SharedState
-    _batcher: Batcher
     gateway: Callable[[], Gateway]
 
     def deleted(self, vid: int) -> bool:
@@ -135,19 +128,15 @@ class ReferenceChecker:
         return int.from_bytes(entry, "little") == owner_of(oid)
 
     async def _read(self, oid: int, offset: int, length: int) -> Buffer:
-        gateway = self.gateway()
-        event = anyio.Event()
-        outcome: list[tuple[int, Any]] = []  # Any: the bytes on success
+        parts: list[Buffer] = []
 
-        def done(result: int, data: Any) -> None:  # Any: as above
-            outcome.append((result, data))
-            event.set()
+        def start(done: Callable[[int], None]) -> None:
+            def ended(result: int, data: Buffer) -> None:
+                parts.append(data)
+                done(result)
 
-        with self._batcher:
-            gateway.submit_read(oid, offset, length, done)
-        await event.wait()
-        result, data = outcome[0]
-        if result:
+            self.gateway().submit_read(oid, offset, length, ended)
+
+        if result := await result_of(self._batcher, start):
             raise RequestError(f"oid={oid:016x} cannot be read", result=result)
-        content: Buffer = data
-        return content
+        return parts[0]

@@ -47,9 +47,8 @@ REMOVALS_MAX = 1 << 20  # entries; half of them for distinct objects, the rest f
 _WORD = Struct("<Q")
 _REMOVAL = Struct("<QQ")  # the oid, and the epoch of its removal or 0 if it was created again
 _CHECK = Struct("<I")  # of one removal; 0 if an earlier release has written it
-_CHECKS_AT = _REMOVAL.size * (
-    1 + REMOVALS_MAX
-)  # after the count and the entries, where earlier releases truncate the file
+# After the count and the entries, where earlier releases truncate the file.
+_CHECKS_AT = _REMOVAL.size * (1 + REMOVALS_MAX)
 _REMOVED_BYTES = _CHECKS_AT + _CHECK.size * REMOVALS_MAX
 _HALF_BYTES = 8 * (1 + MARKS_MAX)  # a count and the oids
 REMOVED_BYTES_MIN = 64 << 10  # so much of the list of removals is preallocated

@@ -15,9 +15,8 @@ from sheepdog.daemon.recovery.run.lister import LIST_RETRY_S
 from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.daemon.recovery.run.returning import SavedProgress
-from sheepdog.daemon.recovery.run.run_state import NOTIFYING, RECOVERING, Causes, RunState
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import NOTIFYING, RECOVERING, Causes, Part, RunState
 from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.node import NodeId

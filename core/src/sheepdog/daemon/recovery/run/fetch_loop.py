@@ -17,8 +17,7 @@ from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.lister import LIST_RETRY_S
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.purge import Purger
-from sheepdog.daemon.recovery.run.run_state import Causes, RunState
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import Causes, Part, RunState
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S, Missing
 from sheepdog.errors import SheepdogError
 from sheepdog.model.plural import plural

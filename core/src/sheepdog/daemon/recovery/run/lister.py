@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import NamedTuple
+from typing import TypeAlias
 
 import anyio
 import cbor2
@@ -57,6 +57,10 @@ AT_ONCE = 256  # objects that are placed without yielding
 ASK_ALL_MAX = 16  # up to this many nodes, asking all is cheap, and finds shards that were lost unnoticed
 
 
+Survey: TypeAlias = tuple[dict[ShardKey, None], bool, list[int]]
+"""The results of ``Lister.lacking``, ``overfull`` and ``cramped``."""
+
+
 @dataclass(slots=True)
 class Listed:
     """The objects, live and stale, of some members."""
@@ -80,19 +84,6 @@ class Listed:
         for group in {group for groups in self.live_shards.values() for group in groups}:
             del self.live[group]
         return {ShardKey(oid, index) for index, groups in self.live_shards.items() for oid in all_oids(groups)}
-
-
-class Survey(NamedTuple):
-    """The work of one recovery.
-
-    :param todo: the missing shards, in the order in which they are to be recovered.
-    :param overfull: see ``Lister.overfull``.
-    :param cramped: see ``Lister.cramped``.
-    """
-
-    todo: dict[ShardKey, None]
-    overfull: bool
-    cramped: list[int]
 
 
 @dataclass(eq=False, repr=False)
@@ -132,11 +123,8 @@ class Lister(Part):
             here, mine = await self._executor.run(lambda: (set(self._shards.store.keys()), self._index.oids()))
             wanted = await self.together(others, mine, (key.oid for key in here))
             stored = chain(mine, (key.oid for key in here))
-        return Survey(
-            await self.lacking(wanted, here, unwanted, others.each),
-            await self.overfull(wanted),
-            await self.cramped(stored),
-        )
+        todo = await self.lacking(wanted, here, unwanted, others.each)
+        return todo, await self.overfull(wanted), await self.cramped(stored)
 
     async def own(self, store: ObjectStore, vids: Set[int]) -> Iterable[int]:
         """The live objects here that have these vids. Only a classic cluster lists its store for that."""

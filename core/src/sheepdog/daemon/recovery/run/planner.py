@@ -12,9 +12,8 @@ from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.lister import Lister
 from sheepdog.daemon.recovery.run.passes import Crowding, Passes
-from sheepdog.daemon.recovery.run.run_state import RECOVERING, Cause, Causes, RunState
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import RECOVERING, Cause, Causes, Part, RunState
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.model.plural import plural

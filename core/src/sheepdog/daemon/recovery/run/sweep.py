@@ -26,13 +26,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import anyio
 from anyio.lowlevel import checkpoint
 
-from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.run.lister import Lister
@@ -201,21 +202,12 @@ class Sweeper(Part):
         :raises SheepdogError: a replica node does not return it.
         """
         found: list[Buffer] = []
-        store = self._shards.store
         for node in self._placer.placement(oid).replica_nodes:
             if node == self._state.me.id:
-                buffer = bytearray(length)
-                key = ShardKey(oid, REPLICA)
-
-                def read(key: ShardKey = key, buffer: bytearray = buffer) -> bool:
-                    try:
-                        store.read_into(key, memoryview(buffer), offset_bytes=offset)
-                    except ObjectNotFound:
-                        return False
-                    return True
-
-                if await self._executor.run(read):
-                    found.append(buffer)
+                with suppress(ObjectNotFound):
+                    view, read = memoryview(bytearray(length)), self._shards.store.read_into
+                    await self._executor.run(partial(read, ShardKey(oid), view, offset_bytes=offset))
+                    found.append(view)
                 continue
             response = await self._finder.request(node, ShardRead(oid, offset, length))
             if not response.result:

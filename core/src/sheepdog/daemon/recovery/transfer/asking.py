@@ -67,10 +67,6 @@ class Asker(Part):
         super().__post_init__()
         self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
 
-    def _lossy(self) -> int:
-        """The last epoch from which the local store may have lost shards."""
-        return self._shared.progress.lossy
-
     async def ask(
         self,
         node: NodeId,
@@ -360,21 +356,21 @@ class Asker(Part):
 
     async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
         """:param read: gives the content and its version, on a worker thread."""
-        reader, shards = self._reader, self._shards
+        reader, shards, shared = self._reader, self._shards, self._shared
         require_checked(shards, key)
 
         def work() -> Answer:
             content, version = read(reader)
             if content is None:
-                return Answer(None, version, self._lossy())
+                return Answer(None, version, shared.progress.lossy)
             vouched, reserved = reader.vouched(key, version, 0, len(content)), reader.reserved(key, version)
-            return Answer(content, version, self._lossy(), vouched=vouched, reserved=reserved)
+            return Answer(content, version, shared.progress.lossy, vouched=vouched, reserved=reserved)
 
         try:
             return await self._executor.run(work)
         except ShardCorrupt as error:
             shards.corrupt(error)
-            return Answer(None, LIVE, self._lossy(), corrupt=True)
+            return Answer(None, LIVE, shared.progress.lossy, corrupt=True)
 
     async def _ask_piece(
         self,

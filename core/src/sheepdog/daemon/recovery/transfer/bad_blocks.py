@@ -25,7 +25,7 @@ from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 
-WITH_BAD_BLOCKS = 0xFFFFFFFD  # in place of the base of a patch (``patch_bases``)
+WITH_BAD_BLOCKS = 0xFFFFFFFD  # in place of the base of a patch (``patch``)
 
 _MAGIC = b"sheepdog: this block is lost\n"
 _COUNT, _PAIR = Struct("<H"), Struct("<bI")

@@ -19,14 +19,8 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.recovery.peer_queries import (
-    SHARDS_MAX,
-    BatchQuery,
-    LiveQuery,
-    RelativeQuery,
-    ReplicasQuery,
-    SumsQuery,
-)
+from sheepdog.daemon.recovery import peer_queries as queries
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, BatchQuery, ReplicasQuery
 from sheepdog.daemon.recovery.records.change_sources import changed_since
 from sheepdog.daemon.recovery.records.groups import Bitmaps, has
 from sheepdog.daemon.recovery.run.pace import PIECE_BYTES
@@ -35,7 +29,7 @@ from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.recovery.transfer.differences import SIZE_BYTES_MIN
 from sheepdog.daemon.recovery.transfer.fetch import indexes
 from sheepdog.daemon.recovery.transfer.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.transfer.patch_bases import Relative, closest
+from sheepdog.daemon.recovery.transfer.patch import Relative, closest
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -184,7 +178,7 @@ class Batches(Part):
         """The base from which ``node`` could build that shard; ``None`` if it does not answer."""
         with suppress(SheepdogError):
             if self.usable:
-                answer = await self._query(node, RelativeQuery(self._state.epoch, [key], field))
+                answer = await self._query(node, queries.RelativeQuery(self._state.epoch, [key], field))
                 return Relative(messages.integer(answer, "oid"), bytes(answer["fingerprints"]))
         return None
 
@@ -200,7 +194,7 @@ class Batches(Part):
                     by_node.setdefault(node, []).append(ShardKey(oid, index))
 
         async def ask(node: NodeId) -> Fields:
-            return await self._query(node, LiveQuery(self._state.epoch, by_node[node]))
+            return await self._query(node, queries.LiveQuery(self._state.epoch, by_node[node]))
 
         try:
             answers = await each({node: partial(ask, node) for node in by_node})
@@ -225,7 +219,7 @@ class Batches(Part):
 
         async def ask(node: NodeId) -> None:
             with suppress(SheepdogError):
-                answer = await self._query(node, SumsQuery(self._state.epoch, by_node[node]))
+                answer = await self._query(node, queries.SumsQuery(self._state.epoch, by_node[node]))
                 for key, summary in zip(by_node[node], answer["sums"], strict=True):
                     sums.setdefault(key, set()).add(summary)
 
@@ -241,12 +235,12 @@ class Batches(Part):
             raise RequestError("the members are changing", result=Result.AGAIN)
         changing = {key for key in keys if shards.busy(key) or self._shared.removed_here(key.oid)}
         match query:
-            case LiveQuery():
+            case queries.LiveQuery():
                 live = await self._executor.run(partial(store.existing, keys)) - changing - shards.suspects(keys)
                 return {"live": [key in live for key in keys]}
-            case SumsQuery():
+            case queries.SumsQuery():
                 return {"sums": await self._executor.run(lambda: [_summary(store, key) for key in keys])}
-            case RelativeQuery() if fingerprints.AVAILABLE and len(keys) == 1:
+            case queries.RelativeQuery() if fingerprints.AVAILABLE and len(keys) == 1:
                 printer = Fingerprinter(keys[0].oid, self._state.ctime, query.field)
                 return (await self._executor.run(partial(closest, store, keys[0], printer)))._asdict()
             case ReplicasQuery():

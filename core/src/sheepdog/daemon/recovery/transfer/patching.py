@@ -2,7 +2,7 @@
 
 The primary searches for the newest shards as for a rebuild, but asks only for their ``fingerprints``. From these it
 computes the fingerprints that each node should have. A node that lacks its shard gets the blocks in which its base is
-wrong (``patch_bases``). Whatever does not fit this scheme is left to the rebuild of whole shards.
+wrong (``patch``). Whatever does not fit this scheme is left to the rebuild of whole shards.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.coded import blocks_from, has_fingerprints, read_parts, shard_from
 from sheepdog.daemon.recovery.transfer.differences import runs_of
 from sheepdog.daemon.recovery.transfer.fetch import Finder
-from sheepdog.daemon.recovery.transfer.patch_bases import RELATIVE, Relative, for_relative
+from sheepdog.daemon.recovery.transfer.patch import RELATIVE, Relative, for_relative
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.errors import SheepdogError
 from sheepdog.wire.without_zeros import Held, pack

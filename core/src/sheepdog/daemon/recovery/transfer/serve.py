@@ -67,7 +67,7 @@ class VersionServer(Part):
         if request.flags & BLOCK_HASHES and key.index != REPLICA and not fingerprints.AVAILABLE:
             self._serve_read(key, epoch, 0, 0, answer)
         elif request.flags & BLOCK_HASHES or (request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN):
-            self._serve_encoded(key, partial(self._encode, key, epoch, offset, length, request.flags), length, answer)
+            self._serve_encoded(key, epoch, offset, length, request.flags, answer)
         elif request.flags & ASKER_COMPARES:
             self._serve_unread(key, epoch, offset, length, answer)
         else:
@@ -138,14 +138,10 @@ class VersionServer(Part):
         body, version = reader.read_hashes(key, epoch, verified=verified)
         return body, version, verified and body is not None and reader.vouched(key, version, 0, SIZE_BYTES_MAX)
 
-    def _serve_encoded(
-        self, key: ShardKey, work: Callable[[], tuple[bytes | None, int, bool]], length: int, answer: Answer
-    ) -> None:
-        shards, reader = self._shards, self._reader
-
+    def _serve_encoded(self, key: ShardKey, epoch: int, offset: int, length: int, flags: int, answer: Answer) -> None:
         def prepare() -> tuple[bytes | None, int, bool, bool]:
-            body, version, vouched = work()
-            return body, version, vouched, reader.reserved(key, version)
+            body, version, vouched = self._encode(key, epoch, offset, length, flags)
+            return body, version, vouched, self._reader.reserved(key, version)
 
         def done(result: int, found: Any) -> None:  # Any: what prepare() returns
             if result:
@@ -156,7 +152,7 @@ class VersionServer(Part):
             variant = self._variant(key, version, vouched=vouched, reserved=reserved, as_asked=fits)
             answer(Result.NO_OBJ if body is None else 0, body if fits else b"", variant)
 
-        shards.submit(prepare, done)
+        self._shards.submit(prepare, done)
 
     def _variant(
         self,
@@ -178,11 +174,8 @@ class VersionServer(Part):
         if progress.ctime != self._state.ctime:
             return Result.NO_OBJ, b"", b""
         body = cbor2.dumps(progress.clean_epoch_of)  # an older release leaves no room for it
-        return (
-            0,
-            VERSION.pack(progress.clean_epoch, 0, 0, 0, 0, 0, 0),
-            body if len(body) <= request.data_length else b"",
-        )
+        variant = VERSION.pack(progress.clean_epoch, 0, 0, 0, 0, 0, 0)
+        return 0, variant, body if len(body) <= request.data_length else b""
 
 
 def _as_stale(answer: Answer, epoch: int, result: int, body: Any, variant: bytes) -> None:  # Any: as in Answer

@@ -15,8 +15,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.recovery.decide.answers import BadBlocks
 from sheepdog.daemon.recovery.transfer import bad_blocks
-from sheepdog.daemon.recovery.transfer.patch import Patch
-from sheepdog.daemon.recovery.transfer.patch_bases import unpack_patch
+from sheepdog.daemon.recovery.transfer.patch import Patch, unpack_patch
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -120,7 +119,7 @@ class ShardWriter:
         return work
 
     def patch(self, key: ShardKey, base: int, body: Buffer, done: Done, *, size: int, replace: bool = True) -> None:
-        """Creates the live shard of ``size`` bytes from a patch in its form on the wire (``patch_bases``).
+        """Creates the live shard of ``size`` bytes from a patch in its form on the wire (``patch``).
 
         If blocks stay bad (``bad_blocks``), the scrub gets to know.
         """
