@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -25,6 +26,7 @@ from .data_plane import planes
 
 OBJECT = 4 << 20
 VID = 0x123456
+SEARCHED = 100_000  # objects
 
 
 class World:
@@ -121,7 +123,7 @@ class World:
     def object_on(self, *order, copies=2):
         """A data object whose first nodes among all sheep are exactly these, in order."""
         wanted = [self.sheep[number].node.id for number in order]
-        for index in range(100_000):
+        for index in range(SEARCHED):
             oid = data_oid(VID, index)
             if [node.id for node in self.rings[1].holders(oid, copies)][: len(order)] == wanted:
                 return oid
@@ -150,14 +152,26 @@ class World:
 @asynccontextmanager
 async def world(count, make_store, *, copies=2, factories=(), policy=0):
     """``count`` sheep, all members of epoch 1."""
-    async with (
-        planes(count, make_store, sheepdog_transport, copies=copies, factories=factories) as sheep,
-        anyio.create_task_group() as tasks,
-    ):
-        for plane in sheep:
-            plane.state.copy_policy = policy
-        yield World(sheep, tasks)
-        tasks.cancel_scope.cancel()
+    while True:
+        async with planes(count, make_store, sheepdog_transport, copies=copies, factories=factories) as sheep:
+            if count in (5, 6) and not _has_every_order(sheep[0].state.ring):
+                continue
+            async with anyio.create_task_group() as tasks:
+                for plane in sheep:
+                    plane.state.copy_policy = policy
+                yield World(sheep, tasks)
+                tasks.cancel_scope.cancel()
+            return
+
+
+def _has_every_order(ring):
+    """The ring follows from the ports. In a few rings of that size, ``object_on`` would find no object."""
+    width, found = min(len(ring.nodes), 3), set()
+    for index in range(SEARCHED):
+        found.add(tuple(node.id for node in ring.holders(data_oid(VID, index), width)))
+        if len(found) == math.perm(len(ring.nodes), width):
+            return True
+    return False
 
 
 def digest(content):
