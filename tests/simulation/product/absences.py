@@ -60,6 +60,17 @@ class Absences(Faults):
             self.world.burst(1)
             self.world.status_changed.wait(seconds / 8)
 
+    def alone(self):
+        """After an outage, a disk drops out while its host waits for the others. Only a test asks for this."""
+        first, *others = hosts = self._storing()
+        self.world.exposed.add(first.name)
+        self._strike(first, "power cut on all hosts", lambda: self._cut(*hosts))
+        first.restore_power()
+        sleep(1)
+        self.lost_disk(first)
+        for host in others:
+            host.restore_power()
+
     def reboot(self):
         """A host is away while the guests change objects that were idle, which only the records of changes name."""
         world = self.world

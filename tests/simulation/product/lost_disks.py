@@ -65,6 +65,8 @@ class LostDisks:
         if is_replaced := chance.random() < 0.3:
             disk = FileSystem(host, DISK_BYTES)
             world.damaged.add(host.name)
+        if any(isinstance(getattr(one, "inode", None), DeadFile) for one in kernel.descriptors.values()):
+            disk.device = FileSystem(host, DISK_BYTES).device  # an open file keeps the former number in use
         disk.root.cover = None
         disk.lose_power(chance.choice(world.plan.survivals))
         world.note(f"{host.name}:{path} {'is blank' if is_replaced else 'is back'}")

@@ -20,6 +20,7 @@ LOGGED = {
     "a node leaves for a hanging disk": r"leaving the cluster for now",
     "a node runs without its disks": r"the node runs without its disks",
     "a node uses its disks again": r"the node uses its disks again",
+    "a disk is missed": r"it was pulled or unmounted",
     "a disk is given up": r"the node continues without the disk",
     "a disk that was given up returns": r"the disk %s is back",
     "a dead process is expelled": r"is dead: its process has exited",
