@@ -159,7 +159,10 @@ class EpochLog:
         """
         state, backend, valid = self._state, self._backend, epoch - advanced
         if self.own_ctime == state.ctime:
-            if self.own_epoch and all(node.id != state.me.id or node.lacks_disks for node in before):
+            was_absent = all(node.id != state.me.id or node.lacks_disks for node in before)
+            if not was_absent and 0 < self.own_epoch < valid:  # its last session may have ended during its join
+                was_absent = (await self.last_with_disks())[0] < valid - 1
+            if self.own_epoch and was_absent:
                 ours = await self.read(valid) if self.own_epoch >= valid > 1 else None
                 if ours is not None and _ids(ours.nodes) != _ids(before):
                     # Recovery would take our shards for those of the cluster's epoch with that number.

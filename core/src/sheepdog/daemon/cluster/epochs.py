@@ -214,6 +214,9 @@ class Epochs(SessionOwner):
         state = self.state
         await self._start_serving(self.epoch_nodes, state.epoch)
         await self.metadata.begin(state.epoch)
+        if self.log.own_epoch < state.epoch:  # the outage came before this member had logged it
+            time = self.log.time(state.epoch) or int(self._clock.time())
+            await self.log.write(state.epoch, self.epoch_nodes, time, self.classes)
         await self._record_epoch(state.epoch)
         ring = self._ring()
         state.install(status=ClusterStatus.OK, members=self._nodes(), ring=ring, recover=self._continue_epoch)
