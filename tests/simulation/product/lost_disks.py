@@ -4,7 +4,7 @@ import errno
 import os
 import re
 
-from sheepdog.daemon.storage.disk_watch import PROBE_FILE, TIMED_FILE
+from sheepdog.daemon.storage.disk_watch import PROBES
 from sheepdog.errors import RequestError
 from sheepdog.wire.opcodes import Op
 
@@ -60,7 +60,7 @@ class LostDisks:
         while disk.hangs:
             sleep(0.1)
         sleep(disk.flush_s[1])  # a flush that was under way has ended
-        found = hole.root.entries.keys() - {PROBE_FILE, TIMED_FILE}  # a power cut may interrupt a probe
+        found = hole.root.entries.keys() - PROBES  # a power cut may interrupt a probe
         assert not found, f"{host.name} has written {found} into the empty mount point {path}"
         if is_replaced := chance.random() < 0.3:
             disk = FileSystem(host, DISK_BYTES)

@@ -4,6 +4,7 @@ import anyio
 import pytest
 
 from sheepdog.daemon.storage import disk_watch
+from sheepdog.daemon.storage.disk_labels import is_empty, some_files
 
 pytestmark = pytest.mark.anyio
 LIMIT_S = 0.2
@@ -30,3 +31,11 @@ async def test_stuck_workers(monkeypatch):
             tasks.cancel_scope.cancel()
 
     assert left == [("no worker thread has finished a job for 0 s", 2)] and not stalls
+
+
+@pytest.mark.parametrize("name", sorted(disk_watch.PROBES))
+def test_the_file_of_a_probe_is_no_content(tmp_path, name):
+    """A power cut can leave it in the mount point of a disk that was pulled, which must still count as empty."""
+    (tmp_path / name).write_bytes(b"?")
+
+    assert is_empty(str(tmp_path)) and not some_files(str(tmp_path))

@@ -8,11 +8,10 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
 from sheepdog.daemon.storage.disk_labels import read_label
-from sheepdog.daemon.storage.disk_watch import write_probe
+from sheepdog.daemon.storage.disk_watch import CHECK_FILE, write_probe
 from sheepdog.errors import SheepdogError
 from sheepdog.toolkit.file_access import is_full, is_inaccessible
 
-CHECK_FILE = "check.tmp"
 NO_ANSWER = "it does not answer"
 
 

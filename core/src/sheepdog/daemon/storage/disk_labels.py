@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from sheepdog.daemon.identity import ACCEPT_FILE
-from sheepdog.daemon.storage.disk_watch import PROBE_FILE, TIMED_FILE
+from sheepdog.daemon.storage.disk_watch import PROBES
 from sheepdog.daemon.storage.storedir import FILE_MODE
 from sheepdog.file_reads import read_at
 from sheepdog.model.inert import inert
@@ -95,7 +95,7 @@ def is_empty(path: str) -> bool:
     for directory, directories, files in os.walk(path):
         if directory == path and "lost+found" in directories:
             directories.remove("lost+found")
-        if set(files) - {LABEL_FILE, ACCEPT_FILE}:
+        if set(files) - {LABEL_FILE, ACCEPT_FILE, *PROBES}:
             return False
     return True
 
@@ -116,7 +116,7 @@ def _files(path: str, *, foreign: bool) -> Iterator[str]:
         with os.scandir(os.path.join(path, directory := waiting.pop())) as entries:
             for entry in entries:
                 name = os.path.join(directory, entry.name)
-                if name in ("lost+found", ACCEPT_FILE, PROBE_FILE, TIMED_FILE) or (foreign and _OURS.fullmatch(name)):
+                if name in ("lost+found", ACCEPT_FILE, *PROBES) or (foreign and _OURS.fullmatch(name)):
                     continue
                 if entry.is_dir(follow_symlinks=False):
                     waiting.append(name)

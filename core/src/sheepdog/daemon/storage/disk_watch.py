@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 
 PROBE_FILE = "alive.tmp"  # the next start removes one that a crash has left
 TIMED_FILE = "timed.tmp"
+CHECK_FILE = "check.tmp"
+PROBES = frozenset({PROBE_FILE, TIMED_FILE, CHECK_FILE})
 POLL_S = 0.005
 LIMIT_S_MIN = 4.0  # busy disks need seconds for a flush
 CHECKS = 20  # checks within the limit
