@@ -14,7 +14,7 @@ from collections import Counter
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis.stateful import shared_state_machine_as_test
+from hypothesis.stateful import run_state_machine_as_test
 
 from .machine import Finding, Lifecycle
 
@@ -43,7 +43,7 @@ def run(sites, launcher, clock, tmp_path):
             suppress_health_check=list(HealthCheck),
         )
         try:
-            shared_state_machine_as_test(seed(number)(machine), settings=how)
+            run_state_machine_as_test(seed(number)(machine), settings=how)
         except Finding as finding:
             raise finding.__cause__ from None
         return machine.counts

@@ -73,7 +73,10 @@ CASES = [
         "lost_disk", ["a node runs without its disks", "a node uses its disks again"],
         hosts=(DATA_DISK, TWO_DISKS, DATA_DISK), redundancies=("2",), faults=("lost_disk",),
     ),
-    case("alone", ["a disk is missed"], hosts=(DATA_DISK,) * 3, redundancies=("3",), faults=("kill",), sequence="alone"),
+    case(
+        "alone", ["a disk is missed"],
+        hosts=(DATA_DISK,) * 3, redundancies=("3",), faults=("kill",), sequence="alone",
+    ),
     case(
         "hanging_disk", ["a node leaves for a hanging disk"],
         hosts=TWO, redundancies=("2",), faults=("hanging_disk",),

@@ -54,7 +54,7 @@ class World:
         monkeypatch.setattr(log, "LOG_BYTES", [4, 14, 64][seed % 3] * BLOCK)  # some records exceed the first ring
         monkeypatch.setattr(log, "AHEAD_BYTES", 4 * BLOCK)
         monkeypatch.setattr(files, "PACK_BYTES", 48 * BLOCK)
-        monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
+        monkeypatch.setattr(files, "GROWTH_BYTES", (48 if inline else 12) * BLOCK)  # the event loop grows no pack
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
         monkeypatch.setattr(OidFilter, "crowded", True)  # so that removed shards become new ones again
         monkeypatch.setattr(merging, "LAYERS_MIN", 2)

@@ -270,7 +270,7 @@ def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     cluster.dog("cluster", "shutdown")
     for index in range(3):
         wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
-        assert not (cluster.sheep[index].directory / "strip_log0").exists()
+        assert (cluster.sheep[index].directory / "strip_log0").exists() == cluster.thin  # for its undo records
         assert cluster.thin or not spares(cluster, index)  # packs leave those of the crash to their periodic upkeep
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 from hypothesis import HealthCheck, Phase, note, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, shared_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 from scenes import MiB, kinds, stored, vid_of_name, volume, wait_stored
 
 from sheepdog.client.nbd import NbdClient
@@ -346,7 +346,7 @@ def test_volumes_against_a_model(cluster: SheepCluster, examples: int) -> None:
 
     Machine.cluster = cluster
     print(f"repeat with SHEEPDOG_VOLUME_MODEL={SEED},{EXAMPLES},{STEPS}")
-    shared_state_machine_as_test(
+    run_state_machine_as_test(
         seed(SEED)(Machine),
         settings=settings(
             max_examples=examples,
