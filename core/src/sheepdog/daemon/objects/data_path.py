@@ -93,6 +93,7 @@ class DataPath:
         """Precedes ``store_reopened``, on a worker thread."""
         assert self._cache is not None, "a gateway has no store"
         self._cache.flush_left(store)
+        self.striped.undo.prepare(store)
 
     def store_reopened(self) -> None:
         """Continues as after a crash, because the node has opened its store again."""

@@ -88,6 +88,8 @@ class ShardUndo:
         self._divergent = divergent
         self._peers = peers
         self._shards = shards
+        if shards is not None:
+            self.prepare(shards.store)
         self.load()
         self._introduced: set[NodeId] = set()  # in this epoch
         self._preparing: dict[int, int] = {}
@@ -104,11 +106,14 @@ class ShardUndo:
         """Takes over the undo state that the opening of the store has found."""
         shards = self._shards
         self.memory = shards.store.log.undo_left.copy() if shards and shards.store.log else UndoMemory()
-        if shards is not None:
-            try:
-                _retire_revived(shards.store, self.memory.records.values())
-            except StoreError as error:
-                logger.warning("interrupted rollbacks cannot be checked: %s", error)
+
+    @staticmethod
+    def prepare(store: LocalStore) -> None:
+        """Precedes ``load`` for a store that was just opened. Blocks."""
+        try:
+            _retire_revived(store, store.log.undo_left.records.values() if store.log else ())
+        except StoreError as error:
+            logger.warning("interrupted rollbacks cannot be checked: %s", error)
 
     def renumber(self) -> None:
         """Begins a new series of numbers, so that the low-water mark of the former one stays where it is.
