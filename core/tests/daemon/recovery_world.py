@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import math
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -26,7 +25,6 @@ from .data_plane import planes
 
 OBJECT = 4 << 20
 VID = 0x123456
-SEARCHED = 100_000  # objects
 
 
 class World:
@@ -120,12 +118,16 @@ class World:
             while self._purges:
                 await anyio.sleep(0.01)
 
-    def object_on(self, *order, copies=2):
-        """A data object whose first nodes among all sheep are exactly these, in order."""
+    def object_on(self, *order, copies=2, ordered=None):
+        """A data object whose first nodes among all sheep are exactly these, in order.
+
+        :param ordered: only so many are in order. The ring follows from the ports, and a large one lacks some orders.
+        """
         wanted = [self.sheep[number].node.id for number in order]
-        for index in range(SEARCHED):
+        for index in range(100_000):
             oid = data_oid(VID, index)
-            if [node.id for node in self.rings[1].holders(oid, copies)][: len(order)] == wanted:
+            found = [node.id for node in self.rings[1].holders(oid, copies)][: len(order)]
+            if found[:ordered] == wanted[:ordered] and set(found) == set(wanted):
                 return oid
         raise AssertionError("no such object")
 
@@ -152,26 +154,14 @@ class World:
 @asynccontextmanager
 async def world(count, make_store, *, copies=2, factories=(), policy=0):
     """``count`` sheep, all members of epoch 1."""
-    while True:
-        async with planes(count, make_store, sheepdog_transport, copies=copies, factories=factories) as sheep:
-            if count in (5, 6) and not _has_every_order(sheep[0].state.ring):
-                continue
-            async with anyio.create_task_group() as tasks:
-                for plane in sheep:
-                    plane.state.copy_policy = policy
-                yield World(sheep, tasks)
-                tasks.cancel_scope.cancel()
-            return
-
-
-def _has_every_order(ring):
-    """The ring follows from the ports. In a few rings of that size, ``object_on`` would find no object."""
-    width, found = min(len(ring.nodes), 3), set()
-    for index in range(SEARCHED):
-        found.add(tuple(node.id for node in ring.holders(data_oid(VID, index), width)))
-        if len(found) == math.perm(len(ring.nodes), width):
-            return True
-    return False
+    async with (
+        planes(count, make_store, sheepdog_transport, copies=copies, factories=factories) as sheep,
+        anyio.create_task_group() as tasks,
+    ):
+        for plane in sheep:
+            plane.state.copy_policy = policy
+        yield World(sheep, tasks)
+        tasks.cancel_scope.cancel()
 
 
 def digest(content):

@@ -32,7 +32,8 @@ async def unchecked(slow, *, coded=False):
     copies, policy = (3, TWO_ONE) if coded else (2, 0)
     everybody = range(2 * copies)
     async with world(2 * copies, make_store, copies=copies, factories=(sheepdog_redundancy(),), policy=policy) as w:
-        oid, go, aside = w.object_on(*range(copies), copies=copies), anyio.Event(), w.sheep[slow].recovery._marker
+        oid = w.object_on(*range(copies), copies=copies, ordered=1)
+        go, aside = anyio.Event(), w.sheep[slow].recovery._marker
         await w.sheep[0].objects.create(oid, 0, OLD)
         check = aside.check
 
