@@ -11,7 +11,8 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, file_paths, replay
+from sheepdog.daemon.storage.journal import Journal
+from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, Left, file_paths, replay
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.errors import ConfigError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
@@ -269,3 +270,16 @@ def test_left_of_an_earlier_use(tmp_path):
 
         assert replay(str(tmp_path), store, block_size_shift=22, name=SMALL_WRITES) == applied
         assert get(store, ShardKey(9)) == (bytes([6 + applied]) * 600 if applied else b"z" * 600)
+
+
+def test_a_start_that_fails_can_be_repeated(tmp_path):
+    """The second file cannot be made. The first keeps the undo state, and is not locked against the next attempt."""
+    left, (first, second) = Left(), file_paths(str(tmp_path), SMALL_WRITES)
+    left.undo.mark(1, 0)
+    os.mkdir(second)
+    with pytest.raises(ConfigError):
+        Journal(str(tmp_path), MiB, name=SMALL_WRITES, left=left)
+
+    assert os.path.exists(first)
+    os.rmdir(second)
+    Journal(str(tmp_path), MiB, name=SMALL_WRITES, left=left).close(remove=True)

@@ -117,7 +117,9 @@ class Journal:
         try:
             self._files.append(JournalFile(paths[1 - left.first], size_bytes // 2, synced=synced, zeroed=zeroed))
         except ConfigError:
-            if not self._undo.records:  # otherwise the files have undo records that are still needed
+            if self._undo.records or self._undo.marks or self._undo.missed:  # the first file has that state now
+                self._files[0].close()
+            else:
                 self._remove_files()
             raise
         ends.obsolete_up_to(replayed)
