@@ -197,7 +197,7 @@ async def _run_sheep(
         )
         sheep = Sheep(me, config, parts)
         sheep.backend.failed |= found.failed | found.awaited
-        sheep.backend.expect(directories.paths())
+        sheep.backend.expect(() if config.gateway else directories.paths())
         _name_drives(sheep)
         keep_started()
         sys.setswitchinterval(SWITCH_S)
