@@ -119,6 +119,11 @@ class Acknowledgements:
                     else:
                         contents = [(HOLE if data else ZEROS, 0)]
                     promises.add(at, stop, *(Candidate(change, *content) for content in contents))
+            if request.source:  # a large write follows the copy, which its acknowledgement then rules out
+                copy = Change(change.oid, change.begin, change.end, change.began, change.began, change.text)
+                for at, stop, inherited in list(source.ranges(change.begin, change.end)):
+                    contents = [(ZEROS if one.content is HOLE else one.content, one.offset) for one in inherited]
+                    promises.add(at, stop, *(Candidate(copy, *content) for content in contents))
             change.begin, change.end = 0, promises.size
             promises.was_reserved |= not (data or request.source) or source.was_reserved
 
