@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from sheepdog.errors import SheepdogError
 from sheepdog.model.journal_entry import scan
+from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.wire.opcodes import Op
 from sheepdog_cli.dog.session import Quit
 from sheepdog_store_packs import log_format
@@ -66,6 +67,8 @@ class DiskErrors:
                     self.world.note(f"the pages {sorted(bad)} of {host.name}:{path} are unreadable")
                     file.unreadable |= bad
                     spoiled.append((file, bad))
+                    if path.endswith(LABEL_FILE):  # the node gives such a disk up, and the operator plugs it again
+                        self.world.failing.add(host.name)
 
         self._around_a_start(host, f"bad sectors on {host.name}", spoil)
         if chance.random() < 0.4:

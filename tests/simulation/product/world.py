@@ -19,7 +19,7 @@ class World:
         self.lacks_files = False
         self.lost_disks = set()  # each a host and a path
         self.commands = None  # the ``Operator``
-        self.failing = set()  # the hosts that have had a disk with passing errors
+        self.failing = set()  # the hosts that have had a disk with passing errors, or with an unreadable label
         self.leaving = set()  # the hosts that the operator is removing
         self.command_began = Waiters()
         self.status_changed = Waiters()  # of any node
