@@ -8,7 +8,7 @@ Otherwise the sheep runs as usual until the test sends ``hold``. From then on un
 * The event loop runs only during a ``step``, which ends when the node has nothing left to do.
 * Work for worker threads starts when the loop is idle, one piece at a time.
 * Timers of ``BACKGROUND_S`` or more wait for ``fire_timers``. That stops all periodic work.
-* Raft entries that were still under way, such as heartbeats and reports, wait too. No guest request needs one.
+* What the Raft thread passes to the loop, such as heartbeats and their answers, waits too. No guest request needs it.
 * The node's clock advances only by the delays of the timers that fire. So no request is late, and no peer is silent.
 
 So the order of events does not depend on the machine's speed. Only the threads in ``BACKGROUND_THREADS`` run freely,
@@ -34,9 +34,9 @@ from sheepdog.daemon.runtime.loop_watch import LoopWatch
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
+from sheepdog.toolkit.group.session import Mailbox
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog_cli.sheep import main
-from sheepdog_cluster_raft.driver import RaftSession
 
 real_time = time.monotonic
 
@@ -80,7 +80,7 @@ class Probe:
         self._held_at_s = self._lag_s = 0.0  # the clock while it stands, and how far it is behind otherwise
         self._work = deque()
         self._due_timers = []
-        self._entries, self._delivering, self._applied = deque(), threading.Lock(), RaftSession._applied
+        self._mail, self._delivering, self._post = deque(), threading.RLock(), Mailbox.post
         self._short_timers = set()
         self._submit, self._call_later, self._write = ThreadExecutor.submit, uvloop.Loop.call_later, TlsChannel.write
         enter = ThreadExecutor.__aenter__
@@ -96,7 +96,7 @@ class Probe:
         ThreadExecutor.__aenter__ = entered
         ThreadExecutor.submit = lambda _, work, done: self._submit_later(work, done)
         uvloop.Loop.call_later = lambda *arguments, context=None: self._start_timer(*arguments, context=context)
-        RaftSession._applied = lambda session, entry: self._deliver_later(session, entry)
+        Mailbox.post = lambda mailbox, call: self._deliver_later(mailbox, call)
         LoopWatch.__enter__ = LoopWatch.__exit__ = lambda *_: None  # it would report the loop that waits for a step
         threading.setprofile(self._profile_thread)
         ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(os.getppid()), 0, 0, 0)  # the test starts strace
@@ -110,7 +110,8 @@ class Probe:
 
     def hold(self):
         self._held_at_s = self._now()
-        self._holding = True
+        with self._delivering:  # or a call that is being posted could wake the loop at any later time
+            self._holding = True
         gc.disable()  # the product has a callback for each collection
         sys.setprofile(self._profile)
 
@@ -213,15 +214,16 @@ class Probe:
         self._events.append(("switches", name_of(sys._getframe(2))))
         self._work.append((work, done))
 
-    def _deliver_later(self, session, entry):
-        self._entries.append((session, entry))
-        if not self._holding:
-            self._deliver()
+    def _deliver_later(self, mailbox, call):
+        with self._delivering:
+            self._mail.append((mailbox, call))
+            if not self._holding:
+                self._deliver()
 
     def _deliver(self):
         with self._delivering:
-            while self._entries:
-                self._applied(*self._entries.popleft())
+            while self._mail:
+                self._post(*self._mail.popleft())
 
     def _start_timer(self, loop, delay_s, callback, *arguments, context):
         context = contextvars.copy_context() if context is None else context
