@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -99,9 +99,11 @@ class DiskBay:
         if not all(log.failed for log in self._logs) or not self._opening.acquire(blocking=False):
             raise StoreError("the node still waits for a disk that hangs")
         engines: list[ObjectStore] = []
+        surveyed = {path: found.disks[path] for path in found.paths}
 
         def open_plugin(name: str, options: StoreOptions) -> ObjectStore:
-            engines.append(plugins.make_object_store(name, options))
+            with _same_disks(surveyed):
+                engines.append(plugins.make_object_store(name, options))
             return engines[-1]
 
         try:
@@ -121,6 +123,7 @@ class DiskBay:
             raise
         finally:
             engines.clear()
+            surveyed.clear()  # a later store, as after a format, gets the disks that are in use then
             self._opening.release()
 
     def close(self, stores: LocalStores, store: LocalStore, failed: Collection[str] = ()) -> None:
@@ -170,22 +173,22 @@ class DiskBay:
         """Whether a log in the base directory may have writes that the disks lack."""
         return self.config.journal is not None or left_journal(self.config.base, SMALL_WRITES)
 
-    def mark_stale(self, path: str, epoch: int) -> None:
-        """Marks all shards of a disk that is not in use as stale versions of that epoch.
+    def mark_stale(self, path: str, disk: DiskRecord) -> None:
+        """Marks all shards of a disk that is not in use as stale versions of the last epoch in which it was.
 
         :raises SheepdogError: some may still be live.
         """
         drop_cache(path)
         name = self._store_name()
-        engine = plugins.make_object_store(PACKS_STORE if name in CLASSIC_STORES else name, StoreOptions((path,)))
-        try:
+        name = PACKS_STORE if name in CLASSIC_STORES else name
+        with ExitStack() as stack:
+            with _same_disks({path: disk}):
+                engine = stack.enter_context(closing(plugins.make_object_store(name, StoreOptions((path,)))))
             if isinstance(engine, SelfChecking) and engine.integrity.is_outdated:
                 raise StoreError("its write log is damaged")
             for key in list(engine.keys()):
-                engine.retire(key, epoch)
+                engine.retire(key, disk.valid_until)
             engine.sync_stale()
-        finally:
-            engine.close()
 
     def erase(self, path: str, disk_class: str | None, in_use: Iterable[str]) -> None:
         """Makes the directory an empty disk without a label, after the checks that a store makes for a new disk.
@@ -206,6 +209,24 @@ class DiskBay:
                 os.unlink(os.path.join(path, LABEL_FILE))
         except OSError as error:
             raise StoreError(f"cannot use {path}: {error.strerror}") from error
+
+
+@contextmanager
+def _same_disks(disks: Mapping[str, DiskRecord]) -> Iterator[None]:
+    """Surrounds the opening of a store, which takes any directory at a path for the disk, and then holds on to it.
+
+    :raises StoreError: a disk was unmounted or exchanged since its label was read.
+    """
+
+    def check() -> None:
+        for path, disk in disks.items():
+            with suppress(OSError):  # the store reports a disk that cannot be read
+                if disk.generation and ((label := read_label(path)) is None or label.id != disk.id):
+                    raise StoreError(f"the disk {path} has gone while the node opened it")
+
+    check()
+    yield
+    check()
 
 
 def _close_disk(engine: ObjectStore, path: str, *, failed: bool) -> None:

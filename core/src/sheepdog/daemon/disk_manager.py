@@ -395,7 +395,7 @@ class DiskManager:
             if not await self._backend.executor.run(partial(self._bay.is_back, path, disk)):
                 return
             if not disk.lacks_log:
-                self._returning[path] = Attempt(partial(self._bay.mark_stale, path, disk.valid_until))
+                self._returning[path] = Attempt(partial(self._bay.mark_stale, path, disk))
                 return
             # Its shards cannot be trusted, and are erased only if the cluster has all data without them.
             census = await self._censuses.take() if self._state.serving else None

@@ -9,7 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog import plugins
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.disk_bay import DiskBay
+from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.storage import disk_survey
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point, read_label
@@ -295,3 +298,19 @@ def test_own_files_are_no_new_disk(host):
         with pytest.raises(StoreError, match="a new disk is erased"):
             identity.check_erasable(str(path))
     identity.check_erasable(str(host.base / "obj2"))
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["before", "meanwhile"])
+@pytest.mark.parametrize("action", ["open", "mark_stale"])
+def test_disk_goes_after_its_survey(host, monkeypatch, action, is_late):
+    """The empty mount point would pass for a disk without shards, and get the writes of the logs."""
+    found, make, path = survey(host.config), plugins.make_object_store, str(host.one)
+    bay = DiskBay(host.config, host.serve(0), None, StoreDirectory(str(host.base)), Notes(), None, "plain", None)
+    if is_late:
+        monkeypatch.setattr(plugins, "make_object_store", lambda *given: (empty(host.one), make(*given))[1])
+    else:
+        empty(host.one)
+
+    with pytest.raises(StoreError, match="has gone while the node opened it"):
+        bay.open(found, print) if action == "open" else bay.mark_stale(path, found.disks[path])
+    assert is_late or not os.listdir(path)
