@@ -77,6 +77,7 @@ class Acknowledgements:
         size = INODE_BYTES if is_inode(oid) else watch.world.plan.object_bytes
         promises = watch.promises.get(oid) or watch.promises.setdefault(oid, Promises(size))
         watch.unfinished[change] = request, running
+        self._release_garbage(request, change, promises, running)
         self._enter(request, change, promises, running.node.name)
         data = bytes(request.data)
 
@@ -95,6 +96,11 @@ class Acknowledgements:
                 self._check_notes(request, change, began_s)
 
         request.done = lambda result, data: (hooks.judged(ended, result), done(result, data))
+
+    def _release_garbage(self, request, change, promises, running):
+        """A creation that fails may leave shards of two contents, if it replaces an object that no volume has."""
+        if request.opcode == FORWARD_CREATE and not self._watch.is_needed(change.oid, running.sheep.state.vdis):
+            promises.add(0, promises.size, Candidate(Change(change.oid, 0, 0, change.began, change.began), ANY))
 
     def _enter(self, request, change, promises, gateway):
         offset, data = request.offset, bytes(request.data)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 from sheepdog.api import REPLICA, ShardKey
+from sheepdog.daemon.recovery.transfer import bad_blocks
 from sheepdog.daemon.sheep import Sheep
 from sheepdog.daemon.state import OK
 from sheepdog.model.ids import index_of, inode_oid, is_inode, vid_of
@@ -96,6 +97,8 @@ class Watch:
         self.unfinished = {}  # the changes that may still take effect, each with its request and its process
         self.now = itertools.count().__next__
         self._stored = {}
+        self._with_placeholders = set()
+        hooks.before(bad_blocks, "create", self._inherits_damage)
         hooks.after(Sheep, "__init__", lambda sheep, *_: setattr(self.here(), "sheep", sheep))
         hooks.before(OpenedDisk, "_load", self._opened)
 
@@ -104,6 +107,12 @@ class Watch:
         running.stored.disk(disk.directory)
         if disk not in running.disks:
             running.disks.append(disk)
+
+    def _inherits_damage(self, *_, **__):
+        """The node stores a shard whose only source has bad blocks. It keeps those bad on purpose."""
+        node = self.here().node
+        assert self.world.damaged, f"{node.name} rebuilds a shard with bad blocks, but no disk has any"
+        self._with_placeholders.add(node)
 
     def here(self):
         """The node whose thread is running, or None."""
@@ -128,7 +137,7 @@ class Watch:
         return [one for one in found if one.is_member and one.shards is not None]
 
     def is_sound(self, node):
-        return node.host.name not in self.world.damaged
+        return node.host.name not in self.world.damaged and node not in self._with_placeholders
 
     def is_needed(self, oid, vdis):
         """It is the inode of a volume that exists in that table, or such an inode certainly names it."""
