@@ -1,5 +1,7 @@
 """On full and nearly full disks, readers agree, and background work is refused, pauses and can be cancelled."""
 
+from pathlib import Path
+
 import pytest
 import trio
 
@@ -7,7 +9,9 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import striped_undo
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.management.errors import Unsafe
+from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result
+from sheepdog_store_packs.testing import packed_shards
 
 from .auditor import Audit
 from .guests import BLOCK, Guest, MiB
@@ -76,6 +80,38 @@ def test_failed_write(stores, monkeypatch, redundancy, restart):
         assert await views(simulation) == seen and (await manager.health()).state == "healthy"
 
     run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finder", ["resync", "scrub"])
+def test_failed_write_outlasts_a_bad_block(stores, finder):
+    """A primary with another block corrupt is not repaired from the full host, which would change a snapshot."""
+
+    async def scenario(simulation):
+        _, volume = await cluster(simulation, 3, "3")
+        stores.fill[1] = FULL
+        guest = await Guest.open(simulation.nodes[0])
+        for index in range(OBJECTS):
+            with pytest.raises(SheepdogError):
+                await guest.write(index * MiB + 8 * BLOCK, DATA)
+        await guest.volume.aclose()
+        seen = await views(simulation)
+
+        for node in (simulation.nodes[0], simulation.nodes[2]):
+            oids = {data_oid(volume.vid, index) for index in range(OBJECTS)}
+            (disk,) = stores.of(node)._disks.open
+            disk.seal()
+            for shard in packed_shards(Path(disk.disk.path)):
+                if shard.name.oid in oids and node.sheep.placer.placement(shard.name.oid).here:
+                    shard.overwrite(b"rotten", 0)
+            if finder == "scrub":
+                node.sheep.scrubber.start()
+        await trio.sleep(10)
+
+        assert await views(simulation, at=0) == {(DATA,) * OBJECTS}
+        assert await views(simulation) == seen
+
+    run(scenario, setup="init")
 
 
 def test_read_while_a_rollback_has_no_room(stores, monkeypatch):

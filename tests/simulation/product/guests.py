@@ -194,7 +194,10 @@ def read_image(world, image, host=None):
     client.process.host = host or client.process.host
     client.process.spawn(lambda: found.append(client.read_all())).join()
     if image.tag:
-        assert image.content in (None, found[0]), f"the snapshot {image.export} has changed"
+        for offset, data in (image.content or {}).items():
+            if (now := found[0][offset]) != data:
+                at = offset + next(at for at, pair in enumerate(zip(data, now, strict=True)) if pair[0] != pair[1])
+                raise AssertionError(f"the snapshot {image.export} has changed at byte {at}")
         image.content = found[0]
 
 

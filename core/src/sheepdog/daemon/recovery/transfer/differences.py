@@ -52,6 +52,12 @@ def content_of(store: LocalStore, key: ShardKey, epoch: int | None = None) -> by
     return content
 
 
+def count(ours: bytearray, theirs: Buffer) -> int:
+    """How many of our blocks the other content lacks."""
+    view = memoryview(theirs)
+    return sum(ours[at : at + BLOCK_BYTES] != view[at : at + BLOCK_BYTES] for at in range(0, len(ours), BLOCK_BYTES))
+
+
 def _hashes(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int, bytes]]:
     for offset, data in pieces:
         for at in range(0, len(data), BLOCK_BYTES):

@@ -169,7 +169,8 @@ class Resyncer(Part):
                 better = await self._better(oid, placement) if others else ()
             except ShardCorrupt as error:
                 self._shards.corrupt(error)
-                better = placement.others
+                agree = len(set(digests.values())) == 1
+                better = placement.others if agree else await self._closest_first(key, placement)
             if better:
                 replaced = await self._replace_own(key, placement, better)
                 if replaced is None:
@@ -210,6 +211,16 @@ class Resyncer(Part):
         if self._state.me.id in right or len({inspections[node].digest for node in right}) != 1:
             return ()
         return right
+
+    async def _closest_first(self, key: ShardKey, placement: Placement) -> tuple[NodeId, ...]:
+        """The other nodes, by likeness to our replica. Its readers may have seen a write that a full node lacks."""
+        answers = await each({node: partial(self.read_copy, node, key, placement) for node in placement.others})
+
+        def ranked() -> tuple[NodeId, ...]:
+            ours = differences.content_of(self._shards.store, key)
+            return tuple(sorted(answers, key=lambda node: differences.count(ours, answers[node].content or b"")))
+
+        return await self._executor.run(ranked)
 
     async def _replace_own(self, key: ShardKey, placement: Placement, sources: Sequence[NodeId]) -> int | None:
         """Replaces the local replica with that of the first source that has an intact one; ``None`` if none has."""
