@@ -102,7 +102,7 @@ nav:
       - Module API: reference/modules.md
       - Plugin API: api.md
   - Internals:
-      - Architecture: architecture.md
+      - Architecture: internals/architecture.md
       - The data path: internals/data-path.md
       - NBD front end: internals/nbd-front-end.md
       - NVMe front end: internals/nvme-front-end.md
@@ -118,5 +118,5 @@ nav:
       - Disk identity: internals/disk-identity.md
       - Failure detection: internals/failure-detection.md
       - Cluster drivers: internals/cluster-drivers.md
-      - Testing: testing.md
+      - Testing: internals/testing.md
       - Contributing: contributing.md

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
-FOR_DEVELOPERS = ("api.md", "architecture.md", "performance.md", "testing.md")
+FOR_DEVELOPERS = ("api.md", "performance.md")
 GUIDES = [path.name for path in sorted(DOCS.glob("*.md")) if path.name not in FOR_DEVELOPERS]
 
 # Page -> the start of a command, or "" for all -> why the hosts of ``guide_hosts`` cannot run it, and what covers it.

@@ -1,4 +1,4 @@
-# Runs .ci/run, which decides what is tested, and once a week the newest libraries (docs/testing.md#ci).
+# Runs .ci/run, which decides what is tested, and once a week the newest libraries (docs/internals/testing.md#ci).
 name: CI
 
 on:

@@ -1,4 +1,4 @@
-"""Each kind of guest request stays within its budget of work (docs/testing.md#budgets-of-the-data-path)."""
+"""Each kind of guest request stays within its budget of work (docs/internals/testing.md#budgets-of-the-data-path)."""
 
 import functools
 import os

@@ -1,4 +1,4 @@
-"""The cluster that ``sheep init`` makes rides out faults. docs/testing.md describes the runs and their report."""
+"""The cluster that ``sheep init`` makes rides out faults. The runs are in docs/internals/testing.md."""
 
 from __future__ import annotations
 

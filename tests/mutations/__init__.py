@@ -1,1 +1,1 @@
-"""Proves that the tests can fail, with small changes of the product (docs/testing.md, "Mutations")."""
+"""Proves that the tests can fail, with small changes of the product (docs/internals/testing.md, "Mutations")."""

@@ -1,4 +1,4 @@
-"""The safety rules, each checked at the moment when it could break (docs/testing.md, "The simulation").
+"""The safety rules, each checked at the moment when it could break (docs/internals/testing.md, "The simulation").
 
 A broken rule would only rarely reach a guest, because that takes a second fault at the right moment. So the rules
 compare what the cluster has promised (``ledger``) with what a power cut would leave of its disks (``stored``). They
