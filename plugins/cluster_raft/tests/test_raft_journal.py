@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from sheepdog.testing.fakes.bad_sectors import BadSectors
+from sheepdog_cluster_raft import files
 from sheepdog_cluster_raft.journal import (
     FRAME,
     DurableJournal,
@@ -333,3 +334,14 @@ def test_no_initial_voters_are_stored_by_a_reader_or_without_any(tmp_path):
     opened(tmp_path).close()
 
     assert DurableJournal(tmp_path, ME, [ME]).lists.first.addresses == (ME,)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+def test_overwrite_flushes_the_name(tmp_path, monkeypatch, flush):
+    """A power loss could otherwise lose a new file whose content was flushed."""
+    flushed = []
+    monkeypatch.setattr(files, "sync_directory", flushed.append)
+
+    files.overwrite(tmp_path / "new", b"data", flush=flush)
+
+    assert flushed == [tmp_path] * flush

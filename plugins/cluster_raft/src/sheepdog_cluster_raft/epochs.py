@@ -73,6 +73,5 @@ def note_complete(directory: Path) -> None:
         if not (directory / COMPLETE).is_file():
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             overwrite(directory / COMPLETE, b"", flush=True)
-            sync_directory(directory)
     except OSError as error:
         logger.debug("cannot create %s: %s", directory / COMPLETE, error.strerror)

@@ -59,11 +59,15 @@ def _opened(path: Path, *, expendable: bool) -> Iterator[int]:
 
 
 def overwrite(path: Path, data: bytes, *, flush: bool) -> None:
-    """Writes over the beginning of an expendable file, which keeps its space. Raises ``OSError`` if that fails."""
+    """Writes over the beginning of an expendable file, which keeps its space. Raises ``OSError`` if that fails.
+
+    :param flush: the content and the name of the file survive a power loss.
+    """
     with _opened(path, expendable=True) as descriptor:
         write_at(descriptor, data, 0)
         if flush:
             os.fsync(descriptor)
+            sync_directory(path.parent)
 
 
 class ReservedFile:

@@ -44,7 +44,7 @@ from typing import Any, NamedTuple, overload
 
 import cbor2
 
-from sheepdog.api import file_io, is_inaccessible, sync_directory
+from sheepdog.api import file_io, is_inaccessible
 from sheepdog_cluster_raft.files import VoterFiles, overwrite, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
@@ -502,8 +502,6 @@ class Latest(NamedTuple):
         header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
         with suppress(OSError):
             overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=flush)
-            if flush:
-                sync_directory(Path(directory))
 
     @staticmethod
     def is_stored(directory: Path) -> bool:
