@@ -70,6 +70,25 @@ def test_drain_and_remove(monkeypatch, kind, weights):
     run(scenario, mode=VnodeMode.DISK if weights == "by disk" else VnodeMode.NODE, **options)
 
 
+def test_removed_host_that_stays(monkeypatch):
+    """The command fails, because the operator must not switch the host off yet. It succeeds once the node has gone."""
+    survive_ends(monkeypatch)
+    vote(monkeypatch, 0, 1, 2)
+
+    async def scenario(simulation):
+        site = await Site(simulation).build()
+        await drain(site, 0)
+        monkeypatch.setattr(site.nodes[0].sheep, "stop", lambda *_: None)
+
+        with pytest.raises(Refused, match="is still a member after 20 s"):
+            await site.command("remove", 0, via=1)
+        await simulation.kill(0)
+        await simulation.settled()
+        assert not (await site.command("remove", 0, via=1)).present
+
+    run(scenario)
+
+
 def test_outage_right_after_a_removal(monkeypatch):
     """The operator switches the host off as soon as the command returns. The others do not wait for it."""
     survive_ends(monkeypatch)

@@ -68,11 +68,23 @@ class HostRemoval:
         return given_up
 
     async def await_departure(self, nodes: Collection[Node]) -> None:
-        """Waits for an epoch without the removed nodes. Until then, a start after an outage would wait for them."""
+        """Waits for an epoch without the removed nodes. Until then, a start after an outage would wait for them.
+
+        :raises RequestError: HALT, one of them is still a member.
+        """
         gone = {node.id for node in nodes}
+
+        def staying() -> list[Node]:
+            return [node for node in self._state.ring.nodes if node.id in gone]
+
         with anyio.move_on_after(LEAVE_S):
-            while any(node.id in gone for node in self._state.ring.nodes):
+            while staying():
                 await anyio.sleep(POLL_S)
+        if still := staying():
+            raise unsafe(
+                f"{node_names(still)} was removed, but is still a member after {LEAVE_S:.0f} s; stop it, and repeat "
+                "the command"
+            )
 
     async def _check_drained(
         self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool
