@@ -76,4 +76,4 @@ def test_not_understood(contacted) -> None:
     address, said = contacted("bindaddr = 10.0.0.5\n")
 
     assert address == "127.0.0.1:7000"
-    assert "sheep.toml: " in said and "line 1" in said
+    assert "sheep.toml:1: " in said

@@ -11,8 +11,12 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.errors import ConfigError
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.testing.processes.sheep import ports_in_a_row, reserve_port
 from sheepdog.toolkit import textfiles
+from sheepdog_cli.places import local_sockets
+from sheepdog_cli.sheep import config_file
+from sheepdog_cli.sheep.arguments import Arguments
 from sheepdog_cli.sheep.main import main, parse
 from sheepdog_cli.sheep.setup import addresses, choices, command, diagnosis, driver, files, first, other, sheep
 from sheepdog_cli.sheep.setup.choices import Given
@@ -108,7 +112,7 @@ def test_secret_is_private(tmp_path) -> None:
     [
         ("", "has no settings; restore it"),
         ("port = 7000\n", "was not created by 'sheep init'.*bindaddr"),
-        ("port =\n", "is invalid: .*line 1"),
+        ("port =\n", "is invalid: .*sheep.toml:1: "),
     ],
 )
 def test_foreign_configuration(tmp_path, text, words) -> None:
@@ -151,6 +155,31 @@ def test_asked_again(host, monkeypatch, capsys) -> None:
     assert settings.disks == (f"{host}/a", f"{host}/b")
     said = capsys.readouterr().out
     assert "192.0.2.7 is not an address of this host; it has" in said and "is it mounted?" in said
+
+
+def test_one_reading_of_the_configuration(host) -> None:
+    """The sheep, the setup and dog agree on a mode in capitals and on relative paths."""
+    (path := host / "etc" / "sheep.toml").parent.mkdir(exist_ok=True)
+    lines = 'myaddr = "127.0.0.1"', 'transport = "tcp"', 'local-access = " Socket"', 'directory = "../data"'
+    path.write_text("\r\n".join([*lines, 'disks = ["one"]']), encoding="utf-16")
+    config_file.apply(str(path), arguments := Arguments())
+    settings, _ = files.read(str(path))
+
+    assert arguments.sockets_only and settings.sockets_only and local_sockets() == {7000: f"{host}/data/sock"}
+    assert arguments.default_paths == [",".join([settings.directory, *settings.disks])]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_saved_token(host, monkeypatch, capsys, encoding) -> None:
+    """``sheep join -`` finds the token in the saved output of ``sheep init``, and tries its members."""
+    silent = reserve_port()
+    member = f"{HERE}:{silent.getsockname()[1]}"
+    first._say_next(Token("raft:127.0.0.2:7100", (member,), "secret"), CopyPolicy(3, 0))
+    saved = capsys.readouterr().out.replace("\n", "\r\n").encode(encoding)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(saved)))
+
+    with silent, pytest.raises(ConfigError, match=f"no sheep answers at {member}"):
+        other.join(Given(), ["-"])
 
 
 def test_nobody_answers(host, monkeypatch) -> None:

@@ -22,12 +22,12 @@ def test_round_trip(token: Token) -> None:
 
 
 def test_as_pasted() -> None:
-    """Line breaks, blanks, quotes and the words before it do no harm."""
+    """Line breaks, blanks, quotes and the words around it do no harm."""
     text = str(TOKEN)
     wrapped = "\n    ".join(text[at : at + 40] for at in range(0, len(text), 40))
 
     for pasted in (f" {text}\r\n", wrapped, f"'{text}'", f"$ sheep join {text}", f"`{text}`", f"{text}=="):
-        assert Token.parse(pasted) == TOKEN
+        assert Token.parse(pasted) == Token.parse(f"{pasted}\n\n'sheep init' prints it again.") == TOKEN
 
 
 def test_cut() -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit.options import split_options
+
+if TYPE_CHECKING:
+    from sheepdog_cli.configuration import Configuration
 
 CONFIG_VARIABLE = "SHEEPDOG_CONFIG"
 SYSTEM_CONFIG = "/etc/sheepdog/sheep.toml"
@@ -93,20 +96,17 @@ def local_sockets() -> dict[int, str]:
 
     :raises ValueError: as ``local_sheep``.
     """
-    directory, settings = local_settings()
-    named, port = settings.get("directory"), settings.get("port", 7000)
-    if "transport" not in settings or not named or not isinstance(port, int):
+    file = local_configuration()
+    port = file.values.get("port", 7000) if file else None
+    if file is None or "transport" not in file.values or not file.bases or not isinstance(port, int):
         return {}
     from sheepdog.toolkit.access_file import SOCKET, read_access
 
-    bases = [os.path.join(directory, str(base)) for base in (named if isinstance(named, list) else [named])]
-    try:
-        modes = (str(settings.get("local-access", "")).strip().lower(), read_access(bases[0]).local_access)
+    try:  # an ordinary user cannot read the base directory
+        by_socket = file.local_access == SOCKET or read_access(file.bases[0]).local_access.startswith(SOCKET)
     except ConfigError as error:
         raise ValueError(str(error)) from None
-    if not any(mode.startswith(SOCKET) for mode in modes):
-        return {}
-    return {port + number: os.path.join(base, "sock") for number, base in enumerate(bases)}
+    return {port + number: os.path.join(base, "sock") for number, base in enumerate(file.bases) if by_socket}
 
 
 def local_config() -> str | None:
@@ -122,14 +122,21 @@ def local_settings() -> tuple[str, dict[str, Any]]:  # Any: whatever a TOML file
 
     :raises ValueError: as ``local_sheep``.
     """
+    file = local_configuration()
+    return ("", {}) if file is None else (file.directory, file.values)
+
+
+def local_configuration() -> Configuration | None:
+    """That configuration, if there is one.
+
+    :raises ValueError: as ``local_sheep``.
+    """
     path = local_config()
     if path is None:
-        return "", {}
-    import tomllib  # only where there is something to read
-
-    from sheepdog.toolkit.textfiles import read_text
+        return None
+    from sheepdog_cli.configuration import Unreadable, read_configuration  # only where there is something to read
 
     try:
-        return os.path.dirname(os.path.abspath(path)), tomllib.loads(read_text(path))
-    except (ConfigError, ValueError) as error:
-        raise ValueError(f"{path}: {error}") from None
+        return read_configuration(path)
+    except ConfigError as error:
+        raise ValueError(f"{path}: {error}" if isinstance(error, Unreadable) else str(error)) from None

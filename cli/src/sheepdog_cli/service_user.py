@@ -5,15 +5,14 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from sheepdog_cli.places import local_settings
+from sheepdog_cli.places import local_configuration
 
 
 def base_directory() -> str | None:
     """Of this host's node, or of its first one; ``None`` without a configuration that names it."""
     with suppress(ValueError):
-        directory, settings = local_settings()
-        if named := settings.get("directory"):
-            return os.path.join(directory, str(named[0] if isinstance(named, list) else named))
+        if (file := local_configuration()) and file.bases:
+            return file.bases[0]
     return None
 
 

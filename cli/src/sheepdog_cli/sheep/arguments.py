@@ -24,6 +24,7 @@ from sheepdog.daemon.config import (
 from sheepdog.errors import ConfigError, InvalidParameters, PluginError
 from sheepdog.model.node import VnodeMode
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
+from sheepdog_cli.configuration import keyword
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.places import NBD_SOCKET_NAME, host_address, nbd_socket
 from sheepdog_cli.sheep.disk_classes import named_class
@@ -348,7 +349,7 @@ class Arguments:
         self.resume_after_s = self._number(text, 0, DELAY_MAX_S, message)
 
     def on_local_access(self, text: str) -> None:
-        mode = text.strip().lower()
+        mode = keyword(text)
         if mode not in (SOCKET, LOOPBACK):
             _refuse(f"Invalid local access '{text}': must be {SOCKET} or {LOOPBACK}")
         self.sockets_only = mode == SOCKET

@@ -12,19 +12,17 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-import unicodedata
 from difflib import get_close_matches
 from typing import Any
 
 from sheepdog.errors import ConfigError
-from sheepdog.toolkit.textfiles import read_text
+from sheepdog_cli.configuration import DIRECTORY, DISKS, Unreadable, beside, read_configuration
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.sheep.arguments import LIST_KEYS, Arguments, Refused
 from sheepdog_cli.sheep.options import ALL_OPTIONS
 
 COMMAND_LINE_ONLY = ("config", "help", "version")
 OPTIONS = {option.name: option for option in ALL_OPTIONS if option.name not in COMMAND_LINE_ONLY}
-DIRECTORY, DISKS = "directory", "disks"
 PROCESSES = "processes"
 KEYS = (*OPTIONS, DIRECTORY, DISKS)
 NUMBERS = ("NUMBER", "PORT", "SECONDS")
@@ -34,11 +32,6 @@ _OTHER_NAMES = {option.letter: name for name, option in OPTIONS.items() if optio
     "base": DIRECTORY,
     "disk": DISKS,
 }
-_SYNTAX_HINTS = {
-    "Invalid value": '; strings must be quoted, as in cluster = "local"',
-    "Cannot overwrite a value": "; the key is already set above",
-}
-_TOML_PLACE = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
 _EXPLICIT_PATH = re.compile(r"(?:(?<=[=:,])|^)\.\.?/[^,]*")
 _DIRECTORY_WORD = re.compile(r"(?:(?<=,)|^)\s*dir=([^,]+)", re.IGNORECASE)
 
@@ -57,16 +50,11 @@ def apply(path: str, arguments: Arguments) -> None:
     :raises Refused: the file cannot be read, or something in it is wrong; the message has the file and the line.
     """
     try:
-        text = read_text(path)
-    except ConfigError as error:
+        text, directory, settings = read_configuration(path)
+    except Unreadable as error:
         raise Refused(f"cannot read the configuration file {path}: {error}") from None
-    try:
-        settings = tomllib.loads(text)
-    except RecursionError:
-        raise Refused(f"{path}: brackets are nested too deeply") from None
-    except ValueError as error:
-        raise Refused(_syntax(path, text, str(error))) from None
-    directory = os.path.dirname(os.path.abspath(path))
+    except ConfigError as error:
+        raise Refused(str(error)) from None
     try:
         for key, value in settings.items():
             _take(key, value, directory, arguments)
@@ -114,21 +102,6 @@ def line_of(text: str, *keys: str) -> int:
             return begin
         begin = end + 1
     return begin
-
-
-def _syntax(path: str, text: str, message: str) -> str:
-    place = _TOML_PLACE.search(message)
-    if place is None:
-        return f"{path}: {message}"
-    reason = message[: place.start()]
-    line, column = place.groups()
-    hint = _SYNTAX_HINTS.get(reason, "")
-    if line is None:
-        return f"{path}:{text.rstrip().count(chr(10)) + 1}: {reason} at the end of the file{hint}"
-    character = text.split("\n")[int(line) - 1][int(column) - 1 : int(column)]
-    if not character.isascii():  # text that was copied from a web page has no-break spaces and curly quotes
-        hint = f"; TOML requires plain spaces and quotes, not {unicodedata.name(character, ascii(character))}"
-    return f"{path}:{line}: {reason} at column {column}{hint}"
 
 
 def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  # Any: a TOML value
@@ -253,4 +226,4 @@ def _with_paths(option: Option, text: str, directory: str) -> str:
 def _beside(path: str, directory: str, key: str) -> str:
     if not os.path.isabs(path) and "," in directory:
         raise _Wrong(f"use an absolute path: {directory} contains a comma, which separates values", key)
-    return os.path.normpath(os.path.join(directory, path))
+    return beside(path, directory)

@@ -25,6 +25,11 @@ def read_text(path: str) -> str:
             data = file.read()
     except OSError as error:
         raise ConfigError(str(error.strerror)) from error
+    return decode_text(data)
+
+
+def decode_text(data: bytes) -> str:
+    """As ``read_text``, for the content of a file or a pipe."""
     encoding = _encoding(data)
     try:
         text = data.decode(encoding)

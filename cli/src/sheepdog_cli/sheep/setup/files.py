@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import tomllib
 from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import SOCKET
 from sheepdog.toolkit.options import names_socket, split_options
+from sheepdog_cli.configuration import Unreadable, read_configuration
 
 SECRET_NAME = "secret"
 RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
@@ -117,35 +117,33 @@ def read(path: str) -> tuple[Settings, str] | None:
     if not os.path.exists(path):
         return None
     try:
-        text = textfiles.read_text(path)
-        found = tomllib.loads(text)
-        if not found:
-            raise ConfigError("it has no settings; restore it, or remove it to set this host up again")
-        several = isinstance(found.get("directory"), list)
-        settings = Settings(
-            cluster=found.get("cluster", "local"),
-            address=found.get("myaddr") or found["bindaddr"],
-            port=found.get("port", 7000),
-            directory=found["directory"][0] if several else found["directory"],
-            disks=tuple(found["directory"][1:] if several else found.get("disks", ())),
-            zone=found.get("zone"),
-            nbd=found["nbd"] if isinstance(found.get("nbd"), str) else None,  # people may write a list
-            nvme=found["nvme"] if isinstance(found.get("nvme"), str) else None,
-            transport=found.get("transport"),
-            processes=several,
-            sockets_only=found.get("local-access") == SOCKET,
-            gateway=found.get("gateway") is True,
-            witness=found.get("witness") is True,
-            classes=(named,) if isinstance(named := found.get("disk-class", ()), str) else tuple(named),
-        )
-    except ConfigError as error:
+        text, _, found = file = read_configuration(path)
+    except Unreadable as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
-    except KeyError as error:
-        raise ConfigError(
-            f"{path} was not created by 'sheep init' or 'sheep join': it has no {error.args[0]}"
-        ) from None
-    except ValueError as error:
-        raise ConfigError(f"{path} is invalid: {error}") from None
+    except ConfigError as error:
+        raise ConfigError(f"the configuration is invalid: {error}") from None
+    if not found:
+        raise ConfigError(f"cannot read {path}: it has no settings; restore it, or remove it to set this host up again")
+    address, several = found.get("myaddr") or found.get("bindaddr"), isinstance(found.get("directory"), list)
+    if not (address and file.bases):
+        missing = "directory" if address else "bindaddr"
+        raise ConfigError(f"{path} was not created by 'sheep init' or 'sheep join': it has no {missing}")
+    settings = Settings(
+        cluster=found.get("cluster", "local"),
+        address=address,
+        port=found.get("port", 7000),
+        directory=file.bases[0],
+        disks=file.bases[1:] if several else file.disks,
+        zone=found.get("zone"),
+        nbd=found["nbd"] if isinstance(found.get("nbd"), str) else None,  # people may write a list
+        nvme=found["nvme"] if isinstance(found.get("nvme"), str) else None,
+        transport=found.get("transport"),
+        processes=several,
+        sockets_only=file.local_access == SOCKET,
+        gateway=found.get("gateway") is True,
+        witness=found.get("witness") is True,
+        classes=(named,) if isinstance(named := found.get("disk-class", ()), str) else tuple(named),
+    )
     first = text.partition("\n")[0]
     return settings, first.removeprefix(_UNFINISHED) if first.startswith(_UNFINISHED) else ""
 

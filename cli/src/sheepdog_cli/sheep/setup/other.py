@@ -40,7 +40,7 @@ def join(given: Given, rest: Sequence[str]) -> None:
     if not rest:
         raise ConfigError("a token is required: 'sheep join TOKEN'; 'sheep init --show-token' on a member prints it")
     # a token that was pasted with line breaks in it comes as several words
-    token = Token.parse(sys.stdin.read() if list(rest) == ["-"] else " ".join(rest))
+    token = Token.parse(textfiles.decode_text(sys.stdin.buffer.read()) if list(rest) == ["-"] else " ".join(rest))
     host = Host.of("join", given)
     authority = certificates.of_token(token.authority) if token.authority is not None else None
     if "new-keys" in given.flags:

@@ -20,7 +20,10 @@ from sheepdog.toolkit.access_file import SOCKET
 PREFIX = "sheep1_"
 LENGTH_BYTES = 2
 CHECKSUM_BYTES = 4
+WORDS_MAX = 2000  # into which a token may be broken
 KEYS = frozenset({"cluster", "members", "secret", "authority", "local-access"})
+
+_PREFIX = re.compile(r"\s*".join(PREFIX))
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,23 +56,26 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """The token in a text that may have blanks and line breaks anywhere, and other words before it.
+        """The token in a text that may have blanks and line breaks anywhere, and other words before and after it.
 
         :raises ConfigError: there is none, or it is damaged; the message says how, and nothing of the secret.
         """
-        _, found, encoded = "".join(text.split()).partition(PREFIX)
+        found = _PREFIX.search(text)
         if not found:
             raise ConfigError(
                 f"that is not a token: a token begins with {PREFIX}; 'sheep init --show-token' on a member prints it"
             )
-        encoded = encoded.rstrip("=\"'`")
-        strange = re.search(r"[^A-Za-z0-9_-]", encoded)
-        if strange is not None:
-            raise ConfigError(f"a token cannot contain {strange[0]!r}; copy it again")
-        # a last character that stands for less than a byte says nothing
-        raw = base64.urlsafe_b64decode(encoded[: len(encoded) - (len(encoded) % 4 == 1)] + "==")
-        wanted = LENGTH_BYTES + int.from_bytes(raw[:LENGTH_BYTES], "big") + CHECKSUM_BYTES
-        if len(raw) < wanted:
+        encoded = ""
+        for word in text[found.end() :].split(maxsplit=WORDS_MAX)[:WORDS_MAX]:
+            encoded += word.rstrip("=\"'`.,;")
+            if (strange := re.search(r"[^A-Za-z0-9_-]", encoded)) is not None:
+                raise ConfigError(f"a token cannot contain {strange[0]!r}; copy all of it again")
+            # a last character that stands for less than a byte says nothing
+            raw = base64.urlsafe_b64decode(encoded[: len(encoded) - (len(encoded) % 4 == 1)] + "==")
+            wanted = LENGTH_BYTES + int.from_bytes(raw[:LENGTH_BYTES], "big") + CHECKSUM_BYTES
+            if len(raw) >= wanted:
+                break
+        else:
             raise ConfigError("the end of the token is missing; copy all of it")
         told, checksum = raw[: wanted - CHECKSUM_BYTES], raw[wanted - CHECKSUM_BYTES :]
         if checksum != _checksum(told):
