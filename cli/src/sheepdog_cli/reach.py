@@ -10,13 +10,18 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeAlias
 
-from sheepdog.client.connection import CertificateRefused, ConnectError, open_socket
-from sheepdog.errors import ConfigError
+from sheepdog.client.connection import CertificateRefused, ConnectError, Connection, open_socket
+from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.places import local_certificate, local_sheep, local_sockets
 
 VARIABLE = "SHEEPDOG_CERTIFICATE"
+AS_ROOT = "; run it as root, or name a certificate with --certificate FILE"
+PROBE_S = 2.0
 
 Connect: TypeAlias = Callable[[str], socket.socket]
 
@@ -63,8 +68,11 @@ def _as_this_host(address: str) -> socket.socket:
     if host == stream.getsockname()[0]:
         try:
             sockets, own_host = local_sockets(), local_sheep()[0]
-        except ValueError:
-            return stream  # the command has already reported the invalid configuration
+        except ValueError:  # an ordinary user cannot read the base directory, which has the mode of local access
+            if not _refuses_strangers(address):
+                return stream
+            stream.close()
+            raise ConnectError(f"failed to connect to {address}: local access is by socket{AS_ROOT}") from None
         if not sockets:
             return stream
         if port in sockets and own_host in (None, host):
@@ -86,6 +94,13 @@ def _as_this_host(address: str) -> socket.socket:
         ) from error
 
 
+def _refuses_strangers(address: str) -> bool:
+    """Such a sheep answers every request without TLS with the one refusal that all releases know."""
+    with suppress(SheepdogError), Connection(address, connect=with_timeout(open_socket, PROBE_S)) as sheep:
+        return sheep.request(Op.STAT_RECOVERY).result == Result.VER_MISMATCH
+    return False
+
+
 def _open_own(path: str) -> socket.socket:
     from sheepdog.toolkit.net.socket_paths import within_reach
 
@@ -94,6 +109,5 @@ def _open_own(path: str) -> socket.socket:
             return open_socket(f"unix:{short}")
     except (ConnectError, OSError) as error:
         cause = error if isinstance(error, OSError) else error.__cause__
-        advice = "; run it as root, or name a certificate with --certificate FILE"
-        reason = f"{getattr(cause, 'strerror', error)}{advice if isinstance(cause, PermissionError) else ''}"
+        reason = f"{getattr(cause, 'strerror', error)}{AS_ROOT if isinstance(cause, PermissionError) else ''}"
         raise ConnectError(f"failed to connect to {path}: {reason}") from cause

@@ -17,11 +17,12 @@ import tempfile
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from sheepdog.client import orders
-from sheepdog.client.connection import Connection
+from sheepdog.client.connection import ConnectError, Connection
 from sheepdog.client.nbd import NbdClient
 from sheepdog.client.tls import Credentials, secure
 from sheepdog.errors import SheepdogError
@@ -29,9 +30,11 @@ from sheepdog.model.identity import Role
 from sheepdog.model.settings import HOST_CERTIFICATES
 from sheepdog.testing.processes.cluster import reserve_port, wait_until
 from sheepdog.testing.processes.services import missing_service
+from sheepdog.toolkit import access_file
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
+from sheepdog_cli import reach
 from sheepdog_cluster_raft.asking import ask
 from sheepdog_cluster_raft.keyring import Keyring
 
@@ -115,6 +118,20 @@ def test_switching_over(fresh_cluster):
     cluster.dog("cluster", "local-access", "loopback")
     wait_until(lambda: listens(sheep.host, sheep.nbd_port), "the NBD port")
     assert plain_result(sheep.address) == Result.SUCCESS and not path.exists()
+
+
+def test_ordinary_user_after_the_switch(fresh_cluster, tmp_path, monkeypatch):
+    """Such a user cannot read the mode in the base directory, and still gets the cause and the way out."""
+    cluster = one_sheep(fresh_cluster)
+    (config := tmp_path / "sheep.toml").write_text(f'transport = "tls"\ndirectory = "{cluster.sheep[0].directory}"')
+    monkeypatch.setenv("SHEEPDOG_CONFIG", str(config))
+    monkeypatch.setattr(access_file, "read_state_file", Mock(side_effect=PermissionError))
+    reach.opener()(cluster.address()).close()
+
+    cluster.dog("cluster", "local-access", "socket")
+
+    with pytest.raises(ConnectError, match="local access is by socket; run it as root"):
+        reach.opener()(cluster.address())
 
 
 def test_revocation(fresh_cluster, short):
