@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from itertools import pairwise
 
 _EXPLICIT = ("./", "../", "~/")
 _OF_FILES = ("-file", "-certificate")  # how the names of such options of dog end
@@ -52,3 +53,11 @@ def in_command(command: str) -> str:
         if value[:1] not in ("", "-", "/") and (is_file or is_repository or value.startswith(_EXPLICIT)):
             changed[at] = option + sign + absolute(value)
     return command if changed == words else shlex.join(changed)
+
+
+def changed_repository(command: str) -> str | None:
+    """The directory with backups that a valid command line of dog changes, if there is one."""
+    words = shlex.split(command)
+    if words[:2] not in (["backup", "run"], ["backup", "forget"]):
+        return None
+    return next((word for last, word in pairwise(words) if word[:1] == "/" and not last.endswith(_OF_FILES)), None)

@@ -70,6 +70,20 @@ def test_commands(cluster):
     assert b"schedule" not in cluster.dog("cluster", "health", check=False).stdout
 
 
+def test_repository_that_the_nodes_cannot_write(cluster, tmp_path):
+    """The operator is told at once, and not by the failure of the first night's backup."""
+    (tmp_path / "file").touch()
+
+    def said(path):
+        command = f"backup run --passphrase-file /nowhere/key {path}"
+        return cluster.dog("cluster", "schedule", "nightly", command, "--every", "year").stderr.decode()
+
+    assert said(tmp_path / "new" / "backups") == ""
+    warning = said(tmp_path / "file" / "backups")
+    assert cluster.address(1) in warning and f"cannot write to {tmp_path}/file/backups" in warning
+    out(cluster, "cluster", "schedule", "remove", "nightly")
+
+
 def test_how_it_is_typed(cluster):
     """Hours, days and weeks as an operator says them; the first time is told."""
     before = time.time()

@@ -283,6 +283,11 @@ class Balance(Command):
     dry_run: bool = False
 
 
+class MayWrite(Command):
+    do, query = "may-write", True
+    path: bytes = b""
+
+
 class PlanCopy(Command):
     do, query = "plan-copy", True
     size_bytes: int = 0
