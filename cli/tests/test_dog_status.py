@@ -18,6 +18,7 @@ from sheepdog_cli.dog import contact
 from sheepdog_cli.dog.live.load import Load
 from sheepdog_cli.dog.live.screen import fitting
 from sheepdog_cli.dog.session import Quit, Session
+from sheepdog_cli.dog.terminal import wrapped
 
 HOSTNAMES = {
     "10.0.0.1:7000": "ada.example.org",
@@ -29,6 +30,27 @@ HOSTNAMES = {
     "10.0.0.6:7000": "a\x1b[2J",
     "[2001:db8::9]:7000": "six",
 }
+
+
+def test_zone_of_a_former_address():
+    """A host keeps its zone when it is readdressed. A zone that was chosen, or that hosts share, stays a number."""
+    zones = {"10.0.0.1:7000": 1677721610, "10.0.0.2:7000": 7, "10.0.0.8:7000": 1 << 30, "10.0.0.9:7000": 1 << 30}
+    names = HostNames(HOSTNAMES, zones, zones.items())
+
+    assert list(map(names.zone, (1677721610, 7, 1 << 30))) == ["ada.example.org", "7", str(1 << 30)]
+
+
+@pytest.mark.parametrize("lead", ["", "* ", "      ", "Health    ", "          ! "])
+def test_commands_are_not_broken(lead):
+    """At any width, the parts fit unless they are one word or command, and a node's apostrophe quotes nothing."""
+    command = "'dog node maintenance 10.0.0.1:7000 --for 2h',"
+    line = f"{lead}the node's disk is slow; run {command} and replace the host's disk"
+
+    for width in range(30, len(line) + 1):
+        parts = wrapped(line, width)
+        assert " ".join(parts).split() == line.split() and any(command in part for part in parts)
+        assert all(len(part) <= width or part == command for part in parts)
+    assert wrapped(line, 0) == [line]
 
 
 def test_names_are_shown_only_if_they_tell_hosts_apart():

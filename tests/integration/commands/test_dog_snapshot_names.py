@@ -3,6 +3,7 @@
 import os
 import pty
 import subprocess
+import termios
 from contextlib import suppress
 
 import pytest
@@ -108,6 +109,33 @@ def test_pipes_continue_across_a_move(cluster):
         assert said == b"" and head + rest == content + content[: 8 * MiB]
 
 
+def on_terminal(cluster, *words, columns=0):
+    """The lines that the command prints on a terminal of that width; 0 is an unknown one."""
+    ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (24, columns))
+    environment = {name: value for name, value in os.environ.items() if name != "COLUMNS"}
+    shown = b""
+    with start_dog(cluster, *words, stdout=theirs, stderr=theirs, env=environment), open(ours, "rb", 0) as terminal:
+        os.close(theirs)
+        with suppress(OSError):  # the other end is closed
+            while part := terminal.read(4096):
+                shown += part
+    return shown.decode().splitlines()
+
+
+def test_terminal_of_80_columns(cluster):
+    """No line of the usual commands is wider, and the deletion of a snapshot says that it was one."""
+    cluster.dog("vdi", "create", "narrow-web01", "1M")
+    cluster.dog("vdi", "snapshot", "narrow-web01@auto-20270104T2200Z")
+
+    listed = on_terminal(cluster, "vdi", "list", "narrow-web01", columns=80)
+    assert listed[1].startswith("s narrow-web01") and listed[1].endswith(" auto-20270104T2200Z") and "Size" in listed[0]
+    reports = [on_terminal(cluster, *words, columns=80) for words in (("cluster", "health"), ("status",))]
+    assert max(cells(line) for lines in (listed, *reports) for line in lines) <= 80
+    said = on_terminal(cluster, "vdi", "delete", "narrow-web01@auto-20270104T2200Z")
+    assert said[-1] == "Deleted the snapshot auto-20270104T2200Z of the volume narrow-web01."
+
+
 def test_long_names_keep_the_columns_straight(cluster):
     """On a terminal, also with wide letters. A script gets the classic columns."""
     for name in ("c", "columns-of-a-volume-with-a-long-name", "列の名前"):
@@ -116,14 +144,7 @@ def test_long_names_keep_the_columns_straight(cluster):
     cluster.dog("vdi", "snapshot", "c@a-tag-of-more-than-thirteen-letters")
 
     for words in (("vdi", "list"), ("vdi", "limit")):
-        ours, theirs = pty.openpty()
-        with start_dog(cluster, *words, stdout=theirs), open(ours, "rb", buffering=0) as terminal:
-            os.close(theirs)
-            shown = b""
-            with suppress(OSError):  # the other end is closed
-                while part := terminal.read(4096):
-                    shown += part
-        heading, *rows = shown.decode().splitlines()
-        assert len(rows) >= 3 and len(set(map(cells, rows))) == 1, shown.decode()
+        heading, *rows = on_terminal(cluster, *words)
+        assert len(rows) >= 3 and len(set(map(cells, rows))) == 1, rows
         assert heading.index("Id" if "list" in words else "Waiting") > 36
     assert b"\n  c            0 " in cluster.dog("vdi", "list").stdout

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Mapping
 from contextlib import suppress
 
 from sheepdog.client.connection import Connection
@@ -29,12 +29,14 @@ def hostnames(address: str, connect: Connect) -> dict[str, str]:
     return {}
 
 
-def shown_names(session: Session, nodes: Iterable[str] = ()) -> HostNames:
+def shown_names(session: Session, zones: Mapping[str, int] | None = None) -> HostNames:
     """The names for stdout. Unless that is a terminal, they leave addresses and zones as they are.
 
-    :param nodes: those whose zones are shown.
+    :param zones: those that are shown, by node.
     """
-    return HostNames(hostnames(session.address, session.connect), nodes) if sys.stdout.isatty() else NO_NAMES
+    if not sys.stdout.isatty():
+        return NO_NAMES
+    return HostNames(hostnames(session.address, session.connect), zones or (), (zones or {}).items())
 
 
 def cluster_address(name: str, address: str, connect: Connect) -> str | None:

@@ -32,7 +32,8 @@ from sheepdog_cli.dog.live.sampling import SPAN_S, Sample, Sampler
 from sheepdog_cli.dog.live.screen import INTERVAL_S, Interval, Report, show
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import table
-from sheepdog_cli.dog.session import Session
+from sheepdog_cli.dog.session import Session, as_text
+from sheepdog_cli.dog.terminal import columns, wrapped
 
 HOSTS_MAX = 12  # rows; the nodes that are not simply up come first
 JOBS_MAX = 5
@@ -109,6 +110,8 @@ def report(sample: Sample, facts: Facts) -> Report:
         "Jobs": _job_lines(jobs, names),
     }
     lines = [f"{'' if at else title:10}{line}" for title, its in sections.items() for at, line in enumerate(its)]
+    width = columns()
+    lines = [part for line in lines for part in wrapped(as_text(line), width)]
     document: dict[str, object] = {
         "time": time.time(),
         "state": state,

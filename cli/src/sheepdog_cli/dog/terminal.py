@@ -11,6 +11,8 @@ import unicodedata
 from sheepdog.model.inert import inert
 
 _OURS = re.compile(r"(^\r|\033\[[01]m)")  # a progress line that starts again, and bold type
+_LEAD = re.compile(r"(?:\w+  )? *(?:[-*!] )?")
+_PIECE = re.compile(r"\(?'[^']+'\S*|\S+")
 _STRAY_BYTES = "".join(map(chr, range(0xDC80, 0xDCA0)))
 
 
@@ -36,6 +38,34 @@ def cells(text: str) -> int:
         return len(text)
     visible = (letter for letter in text if unicodedata.category(letter) not in ("Mn", "Me", "Cf"))
     return sum(2 if unicodedata.east_asian_width(letter) in "WF" else 1 for letter in visible)
+
+
+def columns() -> int:
+    """The width of the terminal on stdout; 0 if that is no terminal, or does not know its width."""
+    if not sys.stdout.isatty():
+        return 0
+    import shutil
+
+    return shutil.get_terminal_size((0, 0)).columns
+
+
+def wrapped(line: str, width: int) -> list[str]:
+    """A printable line in parts that fit the width, unless that is 0. A word or a quoted command stays in one piece.
+
+    The further parts are indented as far as the first word, behind any mark or title.
+    """
+    if not width or cells(line) <= width:
+        return [line]
+    lead = _LEAD.match(line)
+    start = lead.end() if lead else 0
+    first, *words = _PIECE.findall(line, start) or [""]
+    parts = [line[:start] + first]
+    for word in words:
+        if cells(parts[-1]) + 1 + cells(word) <= width:
+            parts[-1] += f" {word}"
+        else:
+            parts.append(" " * min(start, max(width - cells(word), 0)) + word)
+    return parts
 
 
 class _Protected(io.TextIOWrapper):

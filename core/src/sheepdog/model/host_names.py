@@ -10,6 +10,7 @@ from sheepdog.model.hosts import host_of
 from sheepdog.model.node import default_zone, host_zone, parse_address
 
 USUAL_PORT = "7000"
+CHOSEN_MAX = 999_999  # a zone with a larger number was derived from an address
 
 _NAME = re.compile(r"(?![0-9.]+\Z|localhost(\.|\Z))\w[\w.-]*", re.ASCII | re.IGNORECASE)
 _NODE = re.compile(r"(?<![\w.:])(?:[0-9.]+|\[[0-9a-f:.]+\]):[0-9]+\b")
@@ -18,9 +19,12 @@ _NODE = re.compile(r"(?<![\w.:])(?:[0-9.]+|\[[0-9a-f:.]+\]):[0-9]+\b")
 class HostNames:
     """A host is shown by its name only if no other host has that name, so that commands accept what is shown."""
 
-    def __init__(self, hostnames: Mapping[str, str], nodes: Iterable[str] = ()) -> None:
+    def __init__(
+        self, hostnames: Mapping[str, str], nodes: Iterable[str] = (), zones: Iterable[tuple[str, int]] = ()
+    ) -> None:
         """:param hostnames: by the ``address:port`` of a node, the name that it has reported.
         :param nodes: further nodes, whose names are unknown.
+        :param zones: of some nodes. A host keeps its zone when it gets another address.
         """
         self.recorded = sorted(hostnames)
         """The nodes that have reported a name and have not been removed."""
@@ -34,6 +38,10 @@ class HostNames:
         self._zones = {
             of(parse_address(host)): host for host in sorted(self._nodes_on) for of in (default_zone, host_zone)
         }
+        hosts_in: dict[int, set[str]] = {}
+        for node, zone in zones:
+            hosts_in.setdefault(zone, set()).add(host_of(node))
+        self._zones |= {zone: min(its) for zone, its in hosts_in.items() if zone > CHOSEN_MAX and len(its) == 1}
 
     def addresses(self, name: str) -> list[str]:
         """The addresses of the hosts that have this name, with or without its domain."""

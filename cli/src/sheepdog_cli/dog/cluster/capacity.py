@@ -9,6 +9,7 @@ from typing import Annotated
 from typer import Option, Typer
 
 from sheepdog.client.management import Capacity
+from sheepdog.errors import SheepdogError
 from sheepdog.model.census_health import counts_text
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.sizes import format_size
@@ -20,7 +21,7 @@ from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Session, fail
 from sheepdog_cli.dog.values import parse_class
 
-UNEVEN = 0.1  # from this imbalance on, the report points to 'dog cluster balance'
+UNEVEN = 0.1  # from this imbalance on, the report points to 'dog cluster balance' if that helps
 
 app = Typer()
 
@@ -50,12 +51,21 @@ def show_capacity(
         for name, its in found.classes.items():
             sys.stdout.write(f"class {name} {its.zones} {' '.join(map(str, _totals(its).values()))}\n")
     else:
-        names = shown_names(session, [node.name for node in found.nodes])
+        names = shown_names(session, {node.name: node.zone for node in found.nodes})
         _print_nodes(found, names)
-        _print_totals(found, names, balances=not disk_class)
+        _print_totals(found, names, balances=not disk_class and found.imbalance > UNEVEN and _balancing_gains(session))
         _print_classes(found)
     if found.silent:
         fail(f"These figures leave out {', '.join(found.silent)}, which does not answer", EXIT_SYSTEM)
+
+
+def _balancing_gains(session: Session) -> bool:
+    """Whether ``balance`` would change the weights now. It cannot where each host stores every object, for example."""
+    try:
+        planned = management.cluster(session).balance(dry_run=True)
+    except SheepdogError:
+        return False
+    return planned.after < planned.before
 
 
 def _totals(found: Capacity) -> dict[str, int]:
@@ -104,7 +114,7 @@ def _print_nodes(found: Capacity, names: HostNames) -> None:
 
 def _print_totals(found: Capacity, names: HostNames, *, balances: bool) -> None:
     name, path, fill = found.fullest_disk
-    uneven = "; 'dog cluster balance' may lower that" if balances and found.imbalance > UNEVEN else ""
+    uneven = "; 'dog cluster balance' may lower that" if balances else ""
     rebuild = f"possible after the loss of {{}}; the fullest node would be {_percent(found.rebuild_fill)} full"
     if found.rebuild_obstacle:
         rebuild = f"not possible after the loss of {{}}: {found.rebuild_obstacle}"

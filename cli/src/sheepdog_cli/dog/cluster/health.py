@@ -29,6 +29,7 @@ from sheepdog_cli.dog.node.health import health
 from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, as_text, ending
+from sheepdog_cli.dog.terminal import columns, wrapped
 from sheepdog_cli.dog.vdi.walk import absent, walk
 from sheepdog_cli.reach import with_timeout
 
@@ -86,15 +87,17 @@ def _print(facts: Facts, problems: Sequence[Problem], state: str, names: HostNam
         return
     when = time.strftime("%H:%M:%S ") if watch else ""
     out(f"{when}The cluster is {state}.\n")
+    lines = []
     for finding in outline(problems):
-        out(f"{' *!'[finding.severity]} {as_text(names.within(finding.text))}\n")
-        for consequence in finding.consequences:
-            out(f"    - {as_text(names.within(consequence))}\n")
+        lines.append(f"{' *!'[finding.severity]} {names.within(finding.text)}")
+        lines += [f"    - {names.within(consequence)}" for consequence in finding.consequences]
         if finding.advice:
-            out(f"      {as_text(finding.advice)}\n")
+            lines.append(f"      {finding.advice}")
     counts = facts.census.objects if facts.census is not None and not facts.census.silent else ObjectCounts()
     if counts.complete != counts.total:
-        out(f"  census: {counts_text(counts)}\n")
+        lines.append(f"  census: {counts_text(counts)}")
+    width = columns()
+    sys.stdout.writelines(f"{part}\n" for line in lines for part in wrapped(as_text(line), width))
 
 
 # ---- collecting the facts

@@ -72,7 +72,7 @@ class Sampler:
         others = [one.name for one in (*serving(members), *members) if one.health is not None]
         self._sources = list(dict.fromkeys([source, *others, session.address]))
         self._hostnames = hostnames(source, session.connect) or self._hostnames
-        names = HostNames(self._hostnames, [one.name for one in members])
+        names = HostNames(self._hostnames, [one.name for one in members], [(one.id.text, one.zone) for one in nodes])
         return Sample(source, nodes, mode, members, earlier, names)
 
     def _membership(self) -> tuple[str, admin.Members]:

@@ -223,7 +223,7 @@ def states(
         for node in nodes:
             sys.stdout.write(f"{node.name} {node.zone} {','.join(_states(node))} {node.maintenance_s}\n")
     else:
-        names = shown_names(session, [node.name for node in nodes])
+        names = shown_names(session, {node.name: node.zone for node in nodes})
         rows = [("Node", "Zone", "State")]
         for node in nodes:
             name = node.name if node.removed else names.node(node.name)

@@ -51,7 +51,7 @@ def list_nodes(session: Session, raw: Raw = False, as_json: Json = False) -> Non
 
 
 def _print_with_names(session: Session) -> None:
-    names = shown_names(session, [node.id.text for node in session.nodes])
+    names = shown_names(session, {node.id.text: node.zone for node in session.nodes})
     rows = [("Id", "Name", "Host:Port", "V-Nodes", "Zone")]
     for index, node in enumerate(session.nodes):
         address = node.id.text

@@ -5,6 +5,7 @@ For a sheep without management commands (the original, release 0.1.0), dog clear
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Annotated, NamedTuple
@@ -34,6 +35,7 @@ from sheepdog_cli.dog.session import (
     Quit,
     Session,
     Usage,
+    advise,
     classic_words,
     complain,
     describe,
@@ -111,6 +113,8 @@ def _delete_one(
         if entries_max is None:
             if not delete(session, shown, selector, force=force, temporary=not selector, trash=trash, pace=pace):
                 return EXIT_FAILURE
+            if selector:
+                advise(f"Deleted the snapshot {os.fsdecode(selector.tag) or selector.snap_id} of the volume {shown}.")
         else:
             _clear_some(session, shown, selector, entries_max, pace=pace, force=force)
     except Quit as quit_:

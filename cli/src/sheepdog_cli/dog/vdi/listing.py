@@ -2,14 +2,15 @@
 
 A volume that is currently unreadable has a row too, marked with ``!``. It shows ``unavailable`` or ``lost`` in place of
 the creation time, and its sizes are unknown. Encrypted volumes have an ``e``, and the size that guests see. A terminal
-gets the bytes that a thin cluster really stores, in place of the original's count of objects.
+gets the bytes that a thin cluster really stores, in place of the original's count of objects. A narrow one gets
+fewer columns.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from typer import Typer
@@ -23,8 +24,9 @@ from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
-from sheepdog_cli.dog.output import minute_text, print_json
+from sheepdog_cli.dog.output import minute_text, print_json, table
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, column_width, complain, name_bytes, name_text, pad
+from sheepdog_cli.dog.terminal import cells, columns
 from sheepdog_cli.dog.vdi.common import flag_of
 from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.options import Labels, Oid, OptionalName
@@ -37,6 +39,7 @@ HEADING = "  Name        Id    Size    Used  Shared    Creation time   VDI id  C
 THIN_HEADING = HEADING.replace("    Used  Shared", "      Used Exclusive")
 
 NAME_WIDTH, TAG_WIDTH = 8, 13
+DISPENSABLE = ("VDI id", "Shared", "Exclusive", "Created", "Copies")  # a narrow terminal loses them in this order
 
 app = Typer()
 
@@ -46,14 +49,15 @@ class _Row(NamedTuple):
 
     start: str
     name: str = ""
-    middle: str = ""
+    middle: tuple[str, ...] = ()  # the cells from Id to Copies
     tag: str = ""
     shift: int = 0
 
-    def line(self, name_width: int, tag_width: int) -> str:
+    def line(self, name_width: int, tag_width: int, space_width: int) -> str:
         if not self.middle:
             return self.start
-        return f"{self.start}{pad(self.name, name_width)} {self.middle} {pad(self.tag, -tag_width)} {self.shift:3d}\n"
+        middle = "{:>5} {:>7} {:>{width}} {:>{width}} {:16}  {:>7} {:>6}".format(*self.middle, width=space_width)
+        return f"{self.start}{pad(self.name, name_width)} {middle} {pad(self.tag, -tag_width)} {self.shift:3d}\n"
 
 
 @app.command("list", context_settings=classic("aprhoT"))
@@ -73,12 +77,13 @@ def list_volumes(
     if not aligned:
         sys.stdout.write(heading)
     rows: list[_Row] = []
+    space_width = 7 if spaces is None else 9
 
     def show(row: _Row) -> None:
         if aligned:
             rows.append(row)
         else:
-            sys.stdout.write(row.line(NAME_WIDTH, TAG_WIDTH))
+            sys.stdout.write(row.line(NAME_WIDTH, TAG_WIDTH, space_width))
 
     if oid is not None and not is_data(oid):
         raise Quit(EXIT_FAILURE)
@@ -108,7 +113,7 @@ def list_volumes(
         if as_json:
             documents.append(_absent_document(vdi))
         else:
-            show(_absent_row(vdi, raw, 7 if spaces is None else 9))
+            show(_absent_row(vdi, raw))
             if vdi.away:
                 complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
     if as_json:
@@ -119,8 +124,23 @@ def list_volumes(
         names = column_width((row.name for row in rows), NAME_WIDTH)
         tags = column_width((row.tag for row in rows), TAG_WIDTH)
         heading = heading.replace("Name", "Name" + " " * (names - NAME_WIDTH))
-        sys.stdout.write(heading.replace("Tag", "Tag" + " " * (tags - TAG_WIDTH)))
-        sys.stdout.writelines(row.line(names, tags) for row in rows)
+        heading = heading.replace("Tag", "Tag" + " " * (tags - TAG_WIDTH))
+        if 0 < columns() < len(heading.rstrip()):
+            sys.stdout.writelines(f"{line}\n" for line in _narrow(rows, "Shared" if spaces is None else "Exclusive"))
+        else:
+            sys.stdout.writelines([heading, *(row.line(names, tags, space_width) for row in rows)])
+
+
+def _narrow(rows: Sequence[_Row], second_space: str) -> list[str]:
+    """The table with as many columns as fit the terminal."""
+    titles = ("  Name", "Id", "Size", "Used", second_space, "Created", "VDI id", "Copies", "Tag")
+    grid = [titles, *((row.start + row.name, *row.middle, row.tag) for row in rows)]
+    for count in range(len(DISPENSABLE) + 1):
+        shown = [at for at, title in enumerate(titles) if title not in DISPENSABLE[:count]]
+        lines = table([[row[at] for at in shown] for row in grid], "".join("<>>>><>><"[at] for at in shown))
+        if max(map(cells, lines)) <= columns():
+            break
+    return lines
 
 
 def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | None) -> _Row:
@@ -140,11 +160,9 @@ def _row(walked: WalkedVdi, payload: int | None, raw: bool, spaces: Spaces | Non
             f"{header.vdi_id:x} {copies} {tag} {header.block_size_shift}\n"
         )
     mark = " " if payload is None else "e"
-    when = minute_text(created)
-    space = f"{used:>7} {inherited:>7}"
     if spaces is not None:
-        space = space_cells(spaces, header.vdi_id, (own + shared) << header.block_size_shift)
-    middle = f"{snap_id:5d} {size:>7} {space} {when}  {header.vdi_id:7x} {copies:>6}"
+        used, inherited = space_cells(spaces, header.vdi_id, (own + shared) << header.block_size_shift)
+    middle = (str(snap_id), size, used, inherited, minute_text(created), f"{header.vdi_id:x}", copies)
     return _Row(flag + mark, name, middle, tag, header.block_size_shift)
 
 
@@ -153,12 +171,12 @@ def escaped(name: str) -> str:
     return "".join("\\" + letter if letter in " \t\\" else letter for letter in name)
 
 
-def _absent_row(vdi: AbsentVdi, raw: bool, width: int) -> _Row:
+def _absent_row(vdi: AbsentVdi, raw: bool) -> _Row:
     snap_id = vdi.snap_id if vdi.snapshot else 0
     copies, name = redundancy_text(vdi.copies, vdi.policy), name_text(vdi.name)
     if raw:
         return _Row(f"! {escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n")
-    middle = f"{snap_id:5d} {'?':>7} {'?':>{width}} {'?':>{width}} {vdi.state:16}  {vdi.vid:7x} {copies:>6}"
+    middle = (str(snap_id), "?", "?", "?", vdi.state, f"{vdi.vid:x}", copies)
     return _Row("! ", name, middle, "", vdi.shift)
 
 

@@ -49,8 +49,8 @@ def measured(session: Session, wait_ms: int) -> Spaces | None:
     return answer["volumes"] if answer else {}
 
 
-def space_cells(spaces: Spaces, vid: int, objects_bytes: int) -> str:
+def space_cells(spaces: Spaces, vid: int, objects_bytes: int) -> tuple[str, str]:
     """The columns Used and Exclusive. Without a measurement, the size of the volume's objects is the upper bound."""
     real, exclusive = spaces.get(vid, UNKNOWN)[2:4]
     used = f"{'<=' * bool(objects_bytes)}{format_bytes(objects_bytes)}" if real is None else format_bytes(real)
-    return f"{used:>9} {'?' if exclusive is None else format_bytes(exclusive):>9}"
+    return used, "?" if exclusive is None else format_bytes(exclusive)

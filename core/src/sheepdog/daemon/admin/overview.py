@@ -175,7 +175,8 @@ class ClusterOverview(Overview):
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
         awaited = [] if serving(facts.members) else down_nodes(facts.members)
         awaited = [name for name in awaited if all(name != member.name for member in members)]
-        names = HostNames(self._rows.hostnames(), [node.id.text for node in nodes])
+        zones = {node.id.text: node.zone for node in nodes}
+        names = HostNames(self._rows.hostnames(), zones, zones.items())
         absent = missed(facts) or [(name, 0) for name in awaited]
         return ClusterState(
             time=self._clock.time(),
