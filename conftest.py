@@ -10,6 +10,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 from tests import extended, forking, summary
+from tests.commit import head
 
 CHECKOUT = Path(__file__).resolve().parent
 EXTENDED = extended.read(extended.LIST.read_text())
@@ -22,7 +23,7 @@ def checkout() -> Path:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "extended: a slow test that CI does not run; tests/extended.txt lists them")
+    config.addinivalue_line("markers", "extended: a slow test of which CI runs a share; tests/extended.txt lists them")
     forking.install()
     # Hypothesis would parse all our modules for constants, and any change to them would then change its examples.
     providers.is_local_module_file = lambda _: False
@@ -53,12 +54,20 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests marked ``soak`` run only with ``-m soak``, which is what ``./check --soak`` says."""
-    if "soak" in (config.getoption("markexpr") or ""):
-        return
-    if soaks := [item for item in items if item.get_closest_marker("soak")]:
-        config.hook.pytest_deselected(items=soaks)
-        items[:] = [item for item in items if not item.get_closest_marker("soak")]
+    """Tests marked ``soak`` run only with ``-m soak``, which is what ``./check --soak`` says.
+
+    With ``SHEEPDOG_TEST_SHARES=N``, only one in N files with ``extended`` tests runs them.
+    """
+    omitted = set()
+    if "soak" not in (config.getoption("markexpr") or ""):
+        omitted |= {item for item in items if item.get_closest_marker("soak")}
+    if shares := os.environ.get("SHEEPDOG_TEST_SHARES"):
+        files = {item: extended.split(item.nodeid)[0] for item in items if item.get_closest_marker("extended")}
+        chosen = extended.share(files.values(), head(), int(shares))
+        omitted |= {item for item, file in files.items() if file not in chosen}
+    if omitted:
+        config.hook.pytest_deselected(items=[item for item in items if item in omitted])
+        items[:] = [item for item in items if item not in omitted]
 
 
 def pytest_terminal_summary(terminalreporter) -> None:

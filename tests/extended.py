@@ -1,5 +1,6 @@
-"""Reads ``extended.txt``, the list of the slow tests that CI does not run."""
+"""Reads ``extended.txt``, the list of the slow tests of which CI runs only a share."""
 
+import hashlib
 from pathlib import Path
 
 LIST = Path(__file__).with_suffix(".txt")
@@ -29,3 +30,9 @@ def is_listed(files, node_id):
     file, name, case = split(node_id)
     tests = files.get(file)
     return tests is not None and (not tests or (name in tests and case not in tests[name]))
+
+
+def share(files, commit, shares):
+    """One of so many shares of the files, drawn from the id of a commit. The tests of a file may share a cluster."""
+    drawn = sorted(set(files), key=lambda file: hashlib.sha256(f"{commit} {file}".encode()).digest())
+    return set(drawn[::shares])

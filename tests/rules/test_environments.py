@@ -52,7 +52,7 @@ def looks_into(words, folder):
 
 def test_every_test_has_an_environment():
     """Whatever its folder and markers are, a test runs in an environment of CI, in extended, or as a soak."""
-    partial = {"guest", "seeds", "backends", "core-alone", "lowest", "newest"}  # these repeat tests, or run none
+    partial = {"extended-share", "guest", "seeds", "backends", "core-alone", "lowest", "newest"}
     names = ["tests", "extended", "soak", *IN_CI.keys() - partial]
     commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
     folders = {
@@ -75,6 +75,15 @@ def test_the_list_of_extended_tests():
     others = ["c.py::test_one", "b.py::test_one_more", "b.py::test_two[2:1-1]", "b.py::test_two[by disk]"]
 
     assert [name for name in listed + others if extended.is_listed(files, name)] == listed
+
+
+def test_commits_share_the_extended_tests():
+    """Each commit gets the same number of files in any order of collection, and some commits cover them all."""
+    files = [f"test_{number}.py" for number in range(120)]
+    drawn = [extended.share(files, f"{commit:040x}", 12) for commit in range(100)]
+
+    assert set(map(len, drawn)) == {10} and set().union(*drawn) == set(files)
+    assert extended.share(reversed(files), f"{0:040x}", 12) == drawn[0]
 
 
 @pytest.mark.slow
@@ -107,7 +116,7 @@ def test_named_paths_exist():
     assert [one for one in (*tests, *patterns) if not one.startswith("*") and not any(CHECKOUT.glob(one))] == []
 
 
-ALWAYS = ["slow", "conformance", "guest", "seeds", "drivers", "backends"]
+ALWAYS = ["slow", "extended-share", "conformance", "guest", "seeds", "drivers", "backends"]
 
 
 @pytest.fixture

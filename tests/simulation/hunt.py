@@ -9,7 +9,6 @@ import ast
 import hashlib
 import itertools
 import select
-import subprocess
 import sys
 import textwrap
 import time
@@ -17,10 +16,11 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from ..commit import head
 from ..mutations.probes import Probes, files_of, union
 from ..mutations.subjects import BRANCHES
 from .product.plan import SEEDS_PER_CLUSTER, Plan
-from .product.runner import CHECKOUT, Runner
+from .product.runner import Runner
 
 
 def seed_range(text):
@@ -52,14 +52,6 @@ def parse(words):
         commit = options.commit or head() or parser.error("this is no Git checkout; give --commit or --seeds")
         options.seeds = itertools.count(int(hashlib.sha256(commit.encode()).hexdigest()[:8], 16) * 10_000)
     return options
-
-
-def head():
-    try:
-        command = ["git", "-c", "safe.directory=*", "rev-parse", "HEAD"]
-        return subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True).stdout.strip()
-    except OSError:
-        return ""
 
 
 def outcomes(options, deadline_s):
