@@ -94,6 +94,15 @@ CASES = [
         hosts=(PLAIN,) * 4, redundancies=("3", "2"), faults=("kill",), commands=("alter_copies",),
     ),
     case("compare", ["command compare"], hosts=THREE, redundancies=("2:1",), faults=("kill",), commands=("compare",)),
+    case(
+        "merging", ["shared layers are merged", "private layers are merged"],
+        hosts=TWO, redundancies=("2",), faults=("power_cut", "kill"), commands=("snapshot", "delete_snapshot"),
+        moves_blocks=True, period_s=2.0, rounds=2,
+    ),
+    case(
+        "emptying", ["shared blocks leave a nearly empty pack", "private blocks leave a nearly empty pack"],
+        hosts=THREE, redundancies=("2:1",), faults=("outage",), moves_blocks=True, period_s=2.0, rounds=2,
+    ),
     case("short_reads", ["a read is short"], hosts=THREE, redundancies=("2:1",), faults=("short_reads",)),
     case(
         "failing_writes", ["a write fails", "a page of a failed flush is lost"],

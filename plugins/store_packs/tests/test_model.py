@@ -15,7 +15,19 @@ from sheepdog.api import FileStore, StoreOptions
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
 from sheepdog.model.ring import DiskRing
 from sheepdog.testing.kits.store import get, get_stale
-from sheepdog_store_packs import building, commits, disk, files, log, merging, reclaim, replay, writing
+from sheepdog_store_packs import (
+    building,
+    commits,
+    disk,
+    emptying,
+    files,
+    log,
+    merging,
+    moving,
+    reclaim,
+    replay,
+    writing,
+)
 from sheepdog_store_packs.blocks import Blocks
 from sheepdog_store_packs.checksums import SideFiles
 from sheepdog_store_packs.files import PackFiles
@@ -58,7 +70,9 @@ class World:
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
         monkeypatch.setattr(OidFilter, "crowded", True)  # so that removed shards become new ones again
         monkeypatch.setattr(merging, "LAYERS_MIN", 2)
-        for module in (building, merging, writing):
+        monkeypatch.setattr(emptying, "SHARE", 2)
+        monkeypatch.setattr(emptying, "TOLERATED", seed % 2)
+        for module in (building, moving, writing):
             monkeypatch.setattr(module, "LAYERS_MAX", 4)
         monkeypatch.setattr(DiskRing, "disk_of", lambda _, oid: self._home(oid))
         self._seed = seed
@@ -453,16 +467,59 @@ def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, inline):
     world.close()
 
 
+def count_moves(monkeypatch):
+    """By kind, the moves that have begun."""
+    move, moves = reclaim.move, Counter()
+
+    def counted(its_disk, members, source):
+        is_private = any(one.slots[layer] in source.slots for one in members.values() for layer in one.private)
+        moves[f"{'private' if is_private else 'shared'} {'layers' if len(source.slots) > 2 else 'slot'}"] += 1
+        return move(its_disk, members, source)
+
+    monkeypatch.setattr(reclaim, "move", counted)
+    return moves
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("what", "durable"), [("layers", True), ("slot", True), ("slot", False)])
+def test_a_crash_at_every_step_of_a_move(tmp_path, monkeypatch, what, durable):
+    """The background pass merges layers of both kinds, or moves slots of both kinds, and then removes their pack."""
+    world, moves = World(tmp_path, monkeypatch, 1, durable=durable), count_moves(monkeypatch)
+    monkeypatch.setattr(merging, "LAYERS_MIN", 2 if what == "layers" else 16)
+    monkeypatch.setattr(emptying, "TOLERATED", 0)
+    monkeypatch.setattr(emptying, "SHARE", 0)
+
+    def generation(index, vid, block):
+        one, content = key(vid, index), world.now(key(vid - 1, index))
+        snapshot(world.store, key(vid - 1, index), one)
+        world.store.write(one, data := world.chance.randbytes(BLOCK), offset_bytes=block * BLOCK, durable=True)
+        world.states[one, None] = [content[: block * BLOCK] + data + content[(block + 1) * BLOCK :]]
+
+    for index in range(2):
+        create(world.store, key(1, index), content := world.chance.randbytes(SIZE), durable=True)
+        world.states[key(1, index), None] = [content]
+        generation(index, 2, 3)
+    generation(1, 3, 5)
+    world.store.remove(key(1, 0))
+    world.states[key(1, 0), None] = [None]
+    world._every = True
+    world.step([world.upkeep], [1])
+    first = packs(*world.paths)[0]
+    world.close()
+
+    assert moves.keys() >= {f"private {what}", f"shared {what}"}
+    assert world.seen["crashes"] > 30 and not first.name.startswith("00000001")
+
+
 def lose_power_in_merges(tmp_path, monkeypatch, seed):
     world = World(tmp_path, monkeypatch, seed, loss_chance=0.03, inline=bool(seed % 2))
-    copy, merges = merging._copy, []
-    monkeypatch.setattr(merging, "_copy", lambda *arguments: merges.append(1) or copy(*arguments))
+    moves = count_moves(monkeypatch)
     for one in KEYS[:2]:
         world.receive(one, True)
     for _ in range(200):
         world.step([world.snapshot, world.write, world.discard, world.upkeep], [5, 6, 1, 3])
     world.close()
-    return len(merges)
+    return moves["shared layers"]
 
 
 @pytest.mark.slow
@@ -499,7 +556,7 @@ def skip_flushes(monkeypatch, owner, method):
 
 
 def merge_without_flush(monkeypatch):
-    skip_flushes(monkeypatch, merging, "_copy")
+    skip_flushes(monkeypatch, moving, "_copy")
     return lose_power_in_merges
 
 
@@ -535,7 +592,7 @@ def share_without_freezing(monkeypatch):
 def reclaim_before_the_commit(monkeypatch):
     members = Index.members
 
-    def run(self, families):
+    def run(self, families, **_):
         with monkeypatch.context() as patch:
             pending = self._disk.pending_shards()
             patch.setattr(Index, "members", lambda *asked: [row for row in members(*asked) if row[0] not in pending])

@@ -43,6 +43,7 @@ class Plan:
     :param sequence: as in ``SEQUENCES``.
     :param survivals: for each power cut, one of these is the probability that something unflushed survives.
     :param disk_class: of the first volume, or empty. Some hosts have disks of another class.
+    :param moves_blocks: the stores merge any two layers of a kind, and empty the last pack after each start.
     :param planted: the name of a bug in ``planted``.
     :param mutation: a change of the product (``tests.mutations``).
     :param probed: the files in which the run records the branches that it takes.
@@ -66,6 +67,7 @@ class Plan:
     sequence: str
     survivals: tuple[float, ...] = (0.0, 0.5, 0.5, 0.9)
     disk_class: str = ""
+    moves_blocks: bool = False
     planted: str = ""
     mutation: tuple = ()
     probed: tuple[str, ...] = ()
@@ -101,6 +103,7 @@ class Plan:
             volume=VOLUMES[seed // SEEDS_PER_CLUSTER % len(VOLUMES)],
             sequence=SEQUENCES[seed % SEEDS_PER_CLUSTER],
             disk_class="ssd" * (chance.random() < 0.2),
+            moves_blocks=chance.random() < 0.5,
         )
         return replace(plan, **fixed)
 

@@ -16,7 +16,9 @@ from sheepdog.encryption import keyslots
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp
 from sheepdog_cluster_raft import driver, keyring, library, voting
-from sheepdog_store_packs import databases, log
+from sheepdog_store_packs import databases, emptying, log, merging, reclaim
+
+from .system.kernel import kernel
 
 UNDO_BYTES_MIN = 2 << 20  # as in a real node, the largest batch of writes fits
 
@@ -66,6 +68,14 @@ def _plugins(*kinds, real=plugins.list_plugins):
     return real(kinds)
 
 
+def _marked_move(disk, members, source, real=reclaim.move):
+    is_private = any(one.slots[layer] in source.slots for one in members.values() for layer in one.private)
+    if moved := real(disk, members, source):
+        what = "layers are merged" if len(source.slots) > 2 else "blocks leave a nearly empty pack"
+        kernel.marks[f"{'private' if is_private else 'shared'} {what}"] += 1
+    return moved
+
+
 def prepare():
     """Does once what each start of a node would repeat."""
     _plugins("store")
@@ -78,6 +88,10 @@ def tune(plan):
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
     _replace(upkeep, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
+    _replace(reclaim, "move", _marked_move)
+    if plan.moves_blocks:
+        _replace(merging, "LAYERS_MIN", 2)
+        _replace(emptying, "TOLERATED", 0)
     _replace(databases, "VFS", "simulated")  # it too keeps locks and shared memory within a process
     _replace(driver, "BEATS", 4)
     _replace(voting, "HEARTBEATS", 3)

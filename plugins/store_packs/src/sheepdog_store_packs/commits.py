@@ -83,6 +83,7 @@ class LoggedDisk(ABC):
         self._lengths: dict[int, int] = {}  # of the packs, as the index has them or is about to
         self._emptied: set[int] = set()  # packs that may have no slot left
         self._removed: set[int] = set()  # packs whose rows the next commit deletes
+        self._slot_bytes: dict[int, int] = {}  # of the packs whose slots have not changed since they were measured
         self._state = State(0, 0)
 
     @abstractmethod
@@ -351,6 +352,8 @@ class LoggedDisk(ABC):
             for pack in stamped:
                 files.stamped(pack, state.commits)
         self._removed = set()
+        for pack in {at >> 32 for at in batch.slots}:
+            self._slot_bytes.pop(pack, None)
         freed = {at >> 32 for at, slot in batch.slots.items() if slot is None} | self._emptied
         self._emptied = freed & {state.end >> 32} - files.losses.keys()
         self._remove_if_empty(freed - self._emptied)
@@ -373,6 +376,20 @@ class LoggedDisk(ABC):
                 self.files.retire(pack)
             self.files.remove(pack)
             self._removed.add(pack)
+
+    def slot_bytes(self, count_max: int) -> dict[int, int]:
+        """The sizes of the committed slots in each pack that gets no new ones, as far as they are known.
+
+        :param count_max: of the packs that it measures now.
+        """
+        with self._committing:
+            self._check()
+            with self.lock:
+                closed = sorted(pack for pack in self.files.packs if pack < self.files.end >> 32)
+            known = self._slot_bytes = {pack: self._slot_bytes[pack] for pack in closed if pack in self._slot_bytes}
+            for pack in [pack for pack in closed if pack not in known][:count_max]:
+                known[pack] = self.index.slot_bytes(pack)
+            return known.copy()
 
     # ---- checkpoints
 

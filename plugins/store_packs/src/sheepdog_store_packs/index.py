@@ -374,6 +374,11 @@ class Index:
         sql = "SELECT group_concat(family, ' ') FROM slots WHERE slot >= ? AND slot < ?"
         return set(self._integers(sql, pack << 32, pack + 1 << 32))
 
+    def slot_bytes(self, pack: int) -> int:
+        """The sizes of all slots in the pack. The rows are not verified."""
+        sql = "SELECT CAST(total(size) AS INTEGER) FROM slots WHERE slot >= ? AND slot < ?"
+        return int(self._query(sql, pack << 32, pack + 1 << 32)[0][0])
+
     def pack_in_use(self, pack: int) -> bool:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from typing import NamedTuple
 
@@ -134,6 +134,13 @@ class Layout:
         copy.private = frozenset(kept.index(layer) for layer in self.private)
         copy.shared, copy.reserved = self.shared, self.reserved
         return copy
+
+    def only(self, layers: Collection[int]) -> Layout:
+        """A copy that has only these layers, and holes in place of the others."""
+        copy = Layout(self.size, self.family, self.serial)
+        copy.slots = self.slots
+        copy.layers = self.layers.translate(bytes(layer * (layer in layers) for layer in range(256)))
+        return copy.compacted()
 
     def mask(self, layer: int) -> int:
         """The blocks of a layer as a number in which byte ``n`` is 1 or 0 for block ``n``."""

@@ -1,86 +1,67 @@
-"""Merges the layers of a shard with many snapshots behind it, so that a large read needs few disk reads.
+"""Merges the layers of a shard, so that a large read needs few disk reads.
 
-The shared blocks of the newest generation move to one new slot, in every layout that names them. What is shared stays
-shared, so the family takes no more space once a reclaim pass has freed the old places. Private blocks stay where they
-are, so that they can still be overwritten on a full disk.
+Each snapshot adds a layer to the objects that change after it. The layer is shared while the snapshot exists, and
+private once it is deleted. The two kinds are merged separately, because only private blocks can be overwritten.
+
+A *line* is a volume with its snapshots. Shared layers are merged for the newest shard of a line, and only those that no
+other line uses: a merge for one clone would scatter the blocks of its template and of all other clones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 
-from sheepdog.api import StoreFull, is_overlay
-from sheepdog_store_packs import reading, writing
-from sheepdog_store_packs.disk import PackDisk
-from sheepdog_store_packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, lock_number, marked_runs
+from sheepdog.api import INDEX_MASK, data_oid, is_data, vid_of
+from sheepdog_store_packs import moving
+from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name
 
-LAYERS_MIN = 16  # shared ones, each of which is a generation that has changed the object
-SIZE_BYTES_MAX = 16 << 20  # the shard is in memory, and writes to it wait
-
-
-def is_long(members: Mapping[Name, Layout]) -> bool:
-    """Whether the newest shard of the family has enough layers for a merge."""
-    return bool(members) and len(_shared_layers(members[max(members)])) >= LAYERS_MIN
+LAYERS_MIN = 16  # of one kind, so a busy object is rewritten once for this many snapshots
 
 
-def _shared_layers(layout: Layout) -> set[int]:
-    return set(layout.layers) - layout.private - {HOLE}
+def is_long(layout: Layout) -> bool:
+    """Whether the shard has so many layers that ``scattered`` may find some to merge."""
+    return len(layout.slots) > LAYERS_MIN and len(set(layout.layers) - {HOLE}) >= LAYERS_MIN
 
 
-def merge(disk: PackDisk, members: Mapping[Name, Layout], placement_oid: Callable[[int], int]) -> int:
-    """Returns the number of blocks that have moved. The caller holds the family's lock.
+def scattered(members: Mapping[Name, Layout], placement_oid: Callable[[int], int]) -> Layout | None:
+    """The source for the next ``move`` that merges layers, if one is worth it.
 
-    :param members: the present layouts of the whole family, which ``is_long``.
+    :param members: the present layouts of the whole family.
+    :param placement_oid: as in ``Lineage``.
     """
-    name = max(members)
-    newest = members[name]
-    shared = _shared_layers(newest)
-    if newest.size > SIZE_BYTES_MAX:
-        return 0
-    # A merge for one clone would scatter the blocks of its template and of all other clones.
-    placed_as = placement_oid(name.oid)
-    if any(one.epoch != LIVE or is_overlay(one.oid) or placement_oid(one.oid) != placed_as for one in members):
-        return 0
-    moving = newest.layers.translate(bytes(layer in shared for layer in range(256)))
-    try:
-        reading.load(disk, newest, memoryview(bytearray(newest.size)), 0)  # an unreadable block may return where it is
-        slot = _copy(disk, name, newest, moving)
-    except (StoreFull, reading.BadBlock):
-        return 0
-    merged = {one: _redirected(layout, newest, moving, slot) for one, layout in members.items()}
-    with disk.lock:
-        for one, layout in merged.items():
-            if layout is not None:
-                disk.put(one, layout, (slot,))
-    return moving.count(1)
-
-
-def _copy(disk: PackDisk, name: Name, source: Layout, moving: bytearray) -> int:
-    """Returns a new slot that has the marked blocks."""
-    disk.check_room(name, moving.count(1) << 12)
-    target = Layout(source.size, source.family, source.serial)
-    disk.set_due(source.family, lock_number(name.oid))  # frees the old blocks, or the slot after a failure
-    layer = disk.new_slot(target)
-    slot = target.slots[layer]
-    changes = list(writing.copy_blocks(disk, name.oid, source, moving, slot))
-    if disk.durable:
-        disk.files.flush((slot >> 32,))
-    disk.add_changes(changes, flushed=True)
-    return slot
-
-
-def _redirected(layout: Layout, source: Layout, moving: bytearray, slot: int) -> Layout | None:
-    """A layout that has its share of the moving blocks in ``slot``; ``None`` if the present one stays."""
-    marks = bytearray(moving)
-    for first, end in layout.unshared(source):
-        marks[first:end] = bytes(end - first)
-    runs, copy = list(marked_runs(marks)), layout.compacted()
-    for first, end in runs:
-        copy.layers[first:end] = bytes(end - first)
-    copy = copy.compacted()
-    if not runs or len(copy.slots) > LAYERS_MAX:
+    long = sorted((name for name, layout in members.items() if name.epoch == LIVE and is_long(layout)), reverse=True)
+    if not long:
         return None
-    layer = copy.add_layer(slot)
-    for first, end in runs:
-        copy.layers[first:end] = bytes([layer]) * (end - first)
-    return copy
+    lines = {name: _line(name, placement_oid) for name in members}
+    newest = {lines[name]: name for name in sorted(members, key=lambda name: (vid_of(name.oid), name))}
+    users: dict[int, set[object]] = {}  # the lines, by slot
+    for name, layout in members.items():
+        for layer in set(layout.layers):
+            users.setdefault(layout.slots[layer], set()).add(lines[name])
+    for name in long:
+        layout = members[name]
+        used = set(layout.layers) - {HOLE}
+        kinds = [used & layout.private]
+        if newest[lines[name]] == name:
+            kinds.append({layer for layer in used - layout.private if len(users[layout.slots[layer]]) == 1})
+        for kind in kinds:
+            if len(layers := _smallest(layout, kind)) >= LAYERS_MIN:
+                return layout.only(layers)
+    return None
+
+
+def _line(name: Name, placement_oid: Callable[[int], int]) -> object:
+    """Equal for the shards of one line. An overlay counts for its clone, and any other version only for itself."""
+    if name.epoch != LIVE or not is_data(name.oid):
+        return name
+    return placement_oid(data_oid(vid_of(name.oid), name.oid & INDEX_MASK))
+
+
+def _smallest(layout: Layout, layers: Iterable[int]) -> list[int]:
+    """As many of these layers as one move can take. That is all of them, except in a very large object."""
+    counts, chosen, total = Counter(layout.layers), [], 0
+    for count, layer in sorted((counts[layer], layer) for layer in layers):
+        if (total := total + count) <= moving.BLOCKS_MAX:
+            chosen.append(layer)
+    return chosen

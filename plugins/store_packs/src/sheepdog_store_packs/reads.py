@@ -16,6 +16,7 @@ from sheepdog.api import (
     ObjectNotFound,
     ShardCorrupt,
     ShardKey,
+    StoreBusy,
     StoreError,
     Ticket,
     Verified,
@@ -229,6 +230,10 @@ def _read_unlocked(
         count = reading.read(disk, layout, buffer, offset, wait=wait, verify=verify)
     except reading.BadBlock:
         return None
+    except StoreBusy:
+        if disk.cache.get(name) is layout and layout.changes == changes:
+            raise
+        return None  # its blocks have moved, and their pack is removed
     if disk.reclaims != reclaims and (layout.changes != changes or disk.cache.get(name) is not layout):
         return None
     return count

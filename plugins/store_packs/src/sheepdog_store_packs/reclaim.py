@@ -9,28 +9,40 @@ A family without members is *extinct*, and needs no such pass: all its slots are
 that to ``step``, which core calls in the background. Such families stay due in the index, so a crash leaks nothing.
 
 Any other removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A
-family whose shards have only dropped single blocks waits for ``run_due``, which also merges long chains (``merging``).
+family whose shards have only dropped single blocks waits for ``run_due``. Only that moves blocks (``moving``), to
+merge layers and to empty packs, and it does less of that while guests write to the disk.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeAlias
 
 from sheepdog_store_packs.constants import block_count
 from sheepdog_store_packs.disk import PackDisk
+from sheepdog_store_packs.emptying import Emptier, blocks_in
 from sheepdog_store_packs.layout import HOLE, Layout, Name, lock_number, marked_runs
-from sheepdog_store_packs.merging import is_long, merge
+from sheepdog_store_packs.merging import is_long, scattered
+from sheepdog_store_packs.moving import BLOCKS_MAX, move
 from sheepdog_store_packs.records import Slot
 from sheepdog_store_packs.rewriting import rewrite_punched
 
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
-BLOCK_WORK = 3  # of a block that a merge moves, so that a call moves about 256 MiB at most
+BLOCK_WORK = 3  # of a block that is moved, so that a call moves about 256 MiB at most
+MOVE_BLOCKS_MIN = 512  # a smaller move counts as this many, because of its flushes
+BUSY_RECORDS = 300  # with more appends between two calls, the disk is busy
+BUSY_COST = 4  # a move then counts this many times
+EMPTYING_SHARE = 4  # the emptying of packs gets at least this fraction of ``WORK_MAX``
 PUNCH_BYTES_MAX = 32 << 20  # in one system call, for which the writes to that pack wait
 SOON_MAX = 64  # families that wait for a shared commit
 STEP_FAMILIES = 512  # that one step frees; a file system that discards takes up to a millisecond for each
 POSTPONE_ROOM_BYTES = 16 << 30  # with less free space, every removal frees its own at once
+
+Choice: TypeAlias = Callable[[Mapping[Name, Layout]], Layout | None]
+"""From the members of a family to the source of a ``move``, if any."""
 
 
 @dataclass(slots=True)
@@ -52,6 +64,9 @@ class Reclaimer:
         self._soon: list[tuple[int, int]] = []
         self._postponed = False  # extinct families have stayed due since the last round of ``step`` began
         self._stepped = 0  # the last family that this round has reached; 0 between rounds
+        self._emptier = Emptier(disk)
+        self._record = disk.log.position.number  # the last one of the log when ``run_due`` last ended
+        self._block_work = BLOCK_WORK
 
     def run(self, families: Iterable[tuple[int, int]], *, postpone: bool = False) -> None:
         """Commits, and then makes a pass over each family, which is given with the number of its lock.
@@ -158,11 +173,13 @@ class Reclaimer:
         self.run(families)
 
     def run_due(self, placement_oid: Callable[[int], int]) -> None:
-        """Continues with the families that wait for a pass, for a bounded time.
+        """Continues with the families that wait for a pass, and with the nearly empty packs, for a bounded time.
 
         :param placement_oid: as in ``Lineage``.
         """
         disk, work = self._disk, 0
+        self._block_work = BLOCK_WORK * (BUSY_COST if disk.log.position.number - self._record > BUSY_RECORDS else 1)
+        merge = partial(scattered, placement_oid=placement_oid)
         disk.commit()
         due = dict(disk.index.due(self._after) + disk.index.due(0))
         extinct = self._extinct(due)
@@ -170,15 +187,30 @@ class Reclaimer:
             self._free_extinct(extinct)
         for family, lock in due.items():
             if family not in extinct:
-                work += FAMILY_WORK + self._pass(family, lock, placement_oid)
+                work += FAMILY_WORK + self._pass(family, lock, merge)
             self._after = family
             if work >= WORK_MAX:
                 break
         disk.commit()
+        self._empty_packs(max(WORK_MAX - work, WORK_MAX // EMPTYING_SHARE))
+        self._record = disk.log.position.number
 
-    def _pass(self, family: int, lock: int, placement_oid: Callable[[int], int] | None = None) -> int:
-        """Runs a pass, and returns its work. It may merge a long chain only with ``placement_oid``, or it stays due."""
-        disk = self._disk
+    def _empty_packs(self, work_max: int) -> None:
+        work = 0
+        for slot, family, lock in self._emptier.slots() if self._disk.saved is None else ():
+            work += FAMILY_WORK + self._pass(family, lock, partial(blocks_in, slot), merges=False)
+            if work >= work_max:
+                break
+        if work:
+            self._disk.commit()
+
+    def _pass(self, family: int, lock: int, choose: Choice | None = None, *, merges: bool = True) -> int:
+        """Runs a pass, and returns its work.
+
+        :param choose: lets it move blocks first, once. Only the background does that.
+        :param merges: ``choose`` looks for layers to merge. Otherwise a family with many layers stays due.
+        """
+        disk, work = self._disk, 0
         with disk.lock_of(lock):
             disk.alarm.check()
             pending = disk.pending_shards()
@@ -190,20 +222,27 @@ class Reclaimer:
             members = {name: layout for name, layout in committed.items() if name not in pending} | changed
             if family in disk.frozen or not disk.lost.keys().isdisjoint(members):
                 return 0  # it stays due, and keeps its blocks, until the cluster has restored the lost shards
-            long = is_long(members)
-            moved = merge(disk, members, placement_oid) if placement_oid and long else 0
-            if not moved:
+            if disk.saved is not None:
+                choose = None  # the checksums of a block may still be imported for its present place
+            source = choose and choose(members)
+            if source is not None:
+                work = self._block_work * max(min(source.used, BLOCKS_MAX), MOVE_BLOCKS_MIN)
+            if source is None or not move(disk, members, source):
                 all_committed = not (changed or writing) and pending.keys().isdisjoint(committed)
-                work = self._free(family, committed, [*changed.items(), *writing], all_committed)
+                work += self._free(family, committed, [*changed.items(), *writing], all_committed)
                 slots = disk.index.slots([family]) if disk.punched else {}
                 punched = {at: slot for at, slot in slots.items() if at in disk.punched}
-                if placement_oid:
-                    work += BLOCK_WORK * rewrite_punched(disk, punched)
-                if all_committed and (placement_oid or not (long or punched)):
+                is_thorough = choose is not None and merges
+                if is_thorough:
+                    work += self._block_work * rewrite_punched(disk, punched)
+                if all_committed and (is_thorough or not (punched or any(map(is_long, members.values())))):
                     disk.set_due(family, None)
                 return work
-        disk.commit()
-        return moved * BLOCK_WORK + self._pass(family, lock)
+        if disk.durable:
+            disk.commit()
+        else:
+            disk.seal()  # or a power loss could take blocks that were written long ago
+        return work + self._pass(family, lock)
 
     def _free(
         self, family: int, committed: dict[Name, Layout], newer: list[tuple[Name, Layout]], all_committed: bool
