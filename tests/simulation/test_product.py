@@ -103,6 +103,15 @@ CASES = [
         "emptying", ["shared blocks leave a nearly empty pack", "private blocks leave a nearly empty pack"],
         hosts=THREE, redundancies=("2:1",), faults=("outage",), moves_blocks=True, period_s=2.0, rounds=2,
     ),
+    case(
+        "fence", ["a fenced guest is refused"],
+        hosts=THREE, redundancies=("3",), faults=("cut_off",), commands=("fence",),
+    ),
+    case(
+        "moves", ["command move_to_class", "command flatten"],
+        hosts=(PLAIN,) * 3, redundancies=("2",), faults=("kill",), commands=("move_to_class", "flatten", "snapshot"),
+        disk_class="ssd",
+    ),
     case("short_reads", ["a read is short"], hosts=THREE, redundancies=("2:1",), faults=("short_reads",)),
     case(
         "failing_writes", ["a write fails", "a page of a failed flush is lost"],

@@ -16,6 +16,7 @@ from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
+from sheepdog.testing.verifying.history import NEVER
 from sheepdog.wire import extensions
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -45,6 +46,7 @@ from .system.kernel import kernel, sleep
 OBJECTS = 4  # of a new volume
 VOLUMES_MAX, SNAPSHOTS_MAX, HOSTS_MAX = 3, 4, 8
 PATIENCE_S = 20.0
+ELSEWHERE = "10.0.0.200"  # no host of the cluster
 
 
 class Operator:
@@ -180,7 +182,7 @@ class Operator:
             reference = source.volume, source.tag
             self.insist(f"clone {source.export} as {name}", lambda: self.call("clone_snapshot", reference, name))
             read_image(self.world, source)
-            self._add_volume(Image(name, source.size_bytes, history=inherited(self.world, source)))
+            self._add_volume(Image(name, source.size_bytes, history=inherited(self.world, source), is_clone=True))
 
     def _close(self, volume):
         self.world.volumes.remove(volume)
@@ -227,6 +229,35 @@ class Operator:
         if len(plan.redundancies) > 1 and not all(":" in one for one in plan.redundancies):
             volume, redundancy = self._pick(self.world.volumes), self._pick(plan.redundancies)
             self.offer(f"move {volume.volume} to {redundancy}", "move_volume", volume.volume, redundancy=redundancy)
+
+    def move_to_class(self):
+        if disk_class := self.world.plan.disk_class:
+            volume, name = self._pick(self.world.volumes), self.random.choice((disk_class, "any"))
+            self.offer(f"move {volume.volume} to the class {name}", "move_volume", volume.volume, disk_class=name)
+
+    def flatten(self):
+        """The volume is a clone, or becomes one."""
+        if not any(volume.is_clone for volume in self.world.volumes):
+            self.clone()
+        if volume := self._pick([volume for volume in self.world.volumes if volume.is_clone]):
+            self.offer(f"flatten {volume.volume}", "flatten_volume", volume.volume)
+
+    def fence(self):
+        """For a while, the volume is attached to a host that has none of its guests."""
+        volume, now = self._pick(self.world.volumes), self.world.rules.now
+        volume.restricted_until = NEVER
+        self.insist(f"attach {volume.volume} elsewhere", lambda: self.call("attach", volume.volume, ELSEWHERE))
+        volume.fenced = now()
+        self.world.burst(4)
+        sleep(self.random.choice((0.05, 1)))
+        volume.fenced = NEVER
+
+        def release():
+            self.call("detach", volume.volume, ELSEWHERE)
+            self.call("unrestrict", volume.volume)
+
+        self.insist(f"unrestrict {volume.volume}", release)
+        volume.restricted_until = now()
 
     def alter_copies(self):
         """As ``dog vdi alter-copy``, which takes only a volume without relatives."""

@@ -30,7 +30,10 @@ class Image:
     content: dict[int, bytes] | None = None  # of a snapshot once it has been read, by the offset of each region
     guests: list = field(default_factory=list)
     kind: str = ORDINARY
+    is_clone: bool = False
     idle: set = field(default_factory=set)  # the indexes of the objects that the guests do not change now
+    fenced: int = NEVER  # the moment of the rules since which no guest's host may write
+    restricted_until: int = -1  # a connection from before that moment may be refused its changes
 
     def choose_idle(self, chance, plan):
         self.idle = set(chance.sample(range(self.size_bytes // plan.object_bytes), chance.choice((0, 1, 1, 2))))
@@ -60,7 +63,7 @@ class Client:
     def connect(self):
         began_s = kernel.now
         while self.connection is None:
-            host = self.process.host
+            host, began = self.process.host, self.world.rules.now()
             try:
                 if not host.powered:
                     raise ConnectionRefusedError("its host is down")
@@ -72,7 +75,7 @@ class Client:
                 self.process.host = self.random.choice(self.world.members())
             else:
                 self.connection.wait_at_most(self.patience_s)
-                self._connected = self.world.rules.now()
+                self._connected = began
 
     def disconnect(self):
         if self.connection is not None:
@@ -85,6 +88,7 @@ class Client:
         history, began_s, flushable = self.image.history, kernel.now, list(self._cached)
         pending, found, where = {}, {}, f"{self.name} on {self.process.host.name}"
         codes, sent = {}, self.world.rules.now()  # on a write-back volume
+        is_refused = False
         try:
             for cookie, request in enumerate(requests):
                 changes, data = self._changes(request)
@@ -103,11 +107,16 @@ class Client:
                     codes[cookie] = code
                 else:
                     self._end(changes, acknowledged=not code)
-                if code:
+                if code == nbd.NOT_PERMITTED and self._connected < self.image.restricted_until:
+                    kernel.marks["a fenced guest is refused"] += 1
+                    is_refused = True
+                elif code:
                     self._judge(f"{where} gets error {code} to {request}", request, code, began_s)
                 elif request.kind == nbd.READ:
                     self._check(where, request, data, began)
                     found[request.offset] = data
+                elif request.kind == nbd.WRITE and not request.zeros:
+                    assert sent < self.image.fenced, f"{where} is fenced, but its {request} succeeds"
         except OSError as error:
             assert kernel.now < began_s + STALL_S, f"{where} gets no reply to {requests} for {self.image.export}"
             self.world.log(f"{where} gives up its connection: {error}")
@@ -124,6 +133,8 @@ class Client:
             self.world.rules.acknowledgements.check_flushed(
                 self.process.host, self.image.volume, self._connected, until
             )
+        if is_refused:
+            self.disconnect()
         return found
 
     def _end(self, changes, *, acknowledged):

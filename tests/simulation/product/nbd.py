@@ -6,7 +6,7 @@ import struct
 READ, WRITE, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 3, 4, 6
 NAMES = {READ: "read", WRITE: "write", FLUSH: "flush", TRIM: "trim", WRITE_ZEROES: "write zeroes"}
 FUA, NO_HOLE = 1, 2
-IO_ERROR, NO_SPACE, SHUTDOWN = 5, 28, 108
+NOT_PERMITTED, IO_ERROR, NO_SPACE, SHUTDOWN = 1, 5, 28, 108
 _OPTION, _OPTION_REPLY = struct.Struct(">8sII"), struct.Struct(">QIII")
 _REQUEST, _REPLY = struct.Struct(">IHHQQI"), struct.Struct(">IIQ")
 _GO, _ACKNOWLEDGED, _INFORMATION = 7, 1, 3
