@@ -10,6 +10,7 @@ from sheepdog_cli.dog.declarations import COMMON, Command
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
 from sheepdog_cli.sheep.setup.command import OPTIONS as SETUP_OPTIONS
+from sheepdog_cli.sheep.setup.command import USAGES
 
 
 def text(words: str) -> str:
@@ -78,10 +79,11 @@ def dog_reference() -> str:
 
 
 def sheep_reference() -> str:
-    """The two setup commands, and all options of the daemon."""
+    """The setup commands, and all options of the daemon."""
     blocks = []
-    for verb, argument in (("init", ""), ("join", "TOKEN"), ("leave", "")):
-        blocks += [f"## sheep {verb}", code(f"sheep {verb} [OPTION]... {argument}"), *option_table(SETUP_OPTIONS[verb])]
+    for verb, options in SETUP_OPTIONS.items():
+        usage, _, what = USAGES[verb].partition("\n")
+        blocks += [f"## sheep {verb}", text(what), code(usage.removeprefix("Usage: ")), *option_table(options)]
     blocks += ["## sheep", code("sheep [OPTION]... [PATH]"), *option_table(ALL_OPTIONS)]
     for name, explanation in ARGUMENT_HELP.items():
         blocks += [f"### --{name}", code(explanation)]

@@ -55,7 +55,7 @@ OPTIONS = {
     "leave": (*_LEAVE, _HELP),
 }
 
-_WHAT = {
+USAGES = {
     "init": """\
 Usage: sheep init [OPTION]...
 Creates a new cluster on this host, and prints the command that joins other hosts to it.
@@ -89,7 +89,7 @@ data.
 
 def help_text(verb: str) -> str:
     """What ``sheep VERB --help`` prints."""
-    usage, _, what = _WHAT[verb].partition("\n")
+    usage, _, what = USAGES[verb].partition("\n")
     defaults = f"By default the configuration is in {config_path()} and the data in {store_path()}."
     prompts = (
         "" if verb in ("readdress", "update-service") else "On a terminal, the command prompts for missing values. "
