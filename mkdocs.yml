@@ -88,6 +88,7 @@ nav:
   - Reference:
       - Options of sheep: reference/sheep.md
       - Node configuration: reference/configuration.md
+      - Resources of a node: reference/resources.md
       - Cluster driver options: reference/cluster-drivers.md
       - Commands of dog: reference/dog.md
       - Conventions of dog: reference/dog-conventions.md
@@ -97,6 +98,7 @@ nav:
       - Wire protocol: reference/wire-protocol.md
       - Data model and placement: reference/data-model.md
       - On-disk formats: reference/on-disk.md
+      - Earlier releases: reference/earlier-releases.md
       - Backup repository format: reference/backup-format.md
       - Plugin hooks, helpers and kits: reference/plugins.md
       - Module API: reference/modules.md

@@ -12,10 +12,18 @@ GUIDES = [path.name for path in sorted(DOCS.glob("*.md")) if path.name not in FO
 NOT_RUN = {
     "encryption.md": {"cryptsetup open": "needs the device mapper; test_encrypted_volumes.py decrypts such an image"},
     "getting-started.md": dict.fromkeys(
-        ("python3 -m venv", "/opt/sheepdog/bin/pip", "ln -s"), "needs PyPI; test_readme_installation.py installs so"
+        ("apt-get", "python3 -m venv", "/opt/sheepdog/bin/pip"),
+        "needs a package mirror; test_readme_installation.py installs so",
     ),
     "kubernetes.md": {"": "needs Kubernetes; the environment 'kubernetes' checks the chart with an API server"},
-    "libvirt.md": {"": "needs libvirtd; test_libvirt.py attaches, grows and migrates disks as this page does"},
+    "libvirt.md": {
+        "exec ": "is a script; test_libvirt.py runs it",
+        "virsh domfsfreeze": "needs a guest with the agent",
+        **dict.fromkeys(
+            ("dog vdi resize", "virsh blockresize", "virsh suspend", "virsh resume", "virsh migrate"),
+            "needs a guest that uses its disk, and a second libvirtd; test_libvirt.py runs it",
+        ),
+    },
     "map.md": {"": "needs the kernel's nbd module; test_vm_map.py maps and mounts volumes in a virtual machine"},
     "modules.md": {"pip ": "needs PyPI; test_new_plugins.py installs and tests each generated project"},
     "monitoring.md": {"/opt/sheepdog/bin/pip": "needs PyPI; test_readme_installation.py installs this extra"},
@@ -28,7 +36,7 @@ NOT_RUN = {
         ("pip ", "pytest", "/opt/sheepdog/bin/pip"),
         "needs PyPI; test_new_plugins.py installs and tests each generated project",
     ),
-    "proxmox.md": {"": "needs Proxmox VE; the environment 'proxmox' tests the plugin"},
+    "proxmox.md": dict.fromkeys(("apt-get", "pvesm"), "needs Proxmox VE; the environment 'proxmox' tests the plugin"),
     "upgrade.md": {"/opt/sheepdog/bin/pip": "needs PyPI; tests/faults/test_upgrade.py exchanges the release"},
 }
 

@@ -11,12 +11,15 @@ from sheepdog.wire.opcodes import OP_TABLE, op_name
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.commands import all_commands
 from sheepdog_cli.sheep.options import ALL_OPTIONS
+from sheepdog_cli.sheep.setup.command import OPTIONS as SETUP_OPTIONS
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 DOCS = CHECKOUT / "docs"
 PAGES = [*sorted(CHECKOUT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
 SOURCE_FOLDERS = ("benchmarks", "cli", "core", "examples", "plugins", "tests", "tools")
 SOURCE_SUFFIXES = {".py", ".pyi", ".c", ".md", ".toml", ".yml", ".json", ".html", ".service", ".conf", ".8"}
+GUIDE_WORDS_MAX = 40_000
+PERFORMANCE_WORDS = 2_500  # its share of them, however many figures the benchmarks write
 FENCED = re.compile(r"^ *```.*?^ *```", re.DOTALL | re.MULTILINE)
 
 anchor = runpy.run_path(str(CHECKOUT / "tools" / "docsite.py"))["anchor"]
@@ -97,13 +100,17 @@ def test_protocol_reference_has_every_result():
 
 
 def test_command_reference_is_complete():
-    """Each command of dog has its own section that names its options, and each option of sheep has a row."""
+    """Each command has its own section, which for dog names its options, and each option of sheep has a row."""
     sections = {part.partition("\n")[0]: part for part in re.split(r"\n##+ ", commands["dog_reference"]())}
     sheep = commands["sheep_reference"]()
 
     for command in all_commands():
         for option in command.options():
             assert f"--{option.name}" in sections[f"dog {command.title}"].replace("\\", ""), command.title
+    overview = (DOCS / "reference" / "sheep.md").read_text(encoding="utf-8")
+    assert [
+        verb for verb in SETUP_OPTIONS if f"## sheep {verb}\n" not in sheep or f"`sheep {verb}" not in overview
+    ] == []
     assert [option.name for option in ALL_OPTIONS if f"--{option.name} " not in sheep.replace("<", " ")] == []
 
 
@@ -114,6 +121,15 @@ def test_index_links_every_page():
 
     assert set(PAGES) - linked == {index, CHECKOUT / "README.md"}
     assert "](docs/manual.md)" in (CHECKOUT / "README.md").read_text(encoding="utf-8")
+
+
+def test_guides_keep_their_budget():
+    """An operator can read the manual in a few hours. Mechanisms belong in internals/, and formats in reference/."""
+    words = {page.name: len(page.read_text(encoding="utf-8").split()) for page in DOCS.glob("*.md")}
+    del words["api.md"]  # a generated reference
+    words["performance.md"] = PERFORMANCE_WORDS
+
+    assert sum(words.values()) <= GUIDE_WORDS_MAX
 
 
 def test_install_commands_agree_with_the_guide():

@@ -75,10 +75,10 @@ def test_examples(host, capsys):
     """Each example runs as it is written, and dog sees what they have made."""
     host.run_examples("management-api.md")
     with Client(host.socket) as cluster:
-        for tag in ("monday", "tuesday"):
-            cluster.take_snapshot("alice", tag)
         cluster.create_volume("data", MiB)
         cluster.attach(cluster.create_volume("web01", MiB), "10.0.0.1")
+        for tag in ("monday", "tuesday"):
+            cluster.take_snapshot("web01", tag)
         for page in ("changed-blocks.md", "nvme.md", "attachments.md"):
             host.run_examples(page)
 

@@ -86,7 +86,8 @@ class Host:
 
     def disk(self) -> str:
         """The disk of the page, at this host's sheep, as it was before libvirt had ``<reconnect>``."""
-        disk = TEXT.split("```xml\n")[1].split("```")[0].replace("10809", str(self.sheep.nbd_port))
+        disk = TEXT.split("```xml\n")[1].split("```")[0].replace("web01", "alice")
+        disk = re.sub("<host .*", f"<host name='127.0.0.1' port='{self.sheep.nbd_port}'/>", disk)
         return re.sub("<reconnect .*", "", disk)
 
     def close(self) -> None:

@@ -36,7 +36,7 @@ def cluster(start_cluster):
 def documented(cluster, export, name):
     """The page's ``-drive`` for that export over TCP, with our volume and port."""
     (found,) = set(re.findall(rf"-drive (file=nbd://\S+/{re.escape(export)},\S+)", TEXT))
-    return found.replace("10809", str(cluster.sheep[0].nbd_port)).replace("alice", name)
+    return found.replace("10809", str(cluster.sheep[0].nbd_port)).replace("web01", name)
 
 
 def io(machine, words):
@@ -66,7 +66,7 @@ def test_disk_of_an_idle_machine_grows(cluster, tmp_path, name):
     cluster.dog("vdi", "create", name, "16M", *(("--encrypted", *secret) if name == "encrypted" else ()))
     if name == "encrypted":
         cluster.dog("vdi", "key", "load", name, *secret)
-    drive = documented(cluster, "alice+reconnect", name).partition(",if=")[0]
+    drive = documented(cluster, "web01+reconnect", name).partition(",if=")[0]
 
     with VirtualMachine(drive, tmp_path) as machine:
         machine.monitor("stop")  # the firmware reads the disk, too
@@ -155,7 +155,7 @@ def test_resizes_in_the_middle_of_writes(cluster, tmp_path):
 def test_disk_survives_a_restart_of_its_sheep(cluster, tmp_path):
     """With the documented reconnect-delay what is written while the sheep is away waits, and nothing fails."""
     cluster.dog("vdi", "create", "waits", "16M")
-    drive = documented(cluster, "alice", "waits").partition(",if=")[0]
+    drive = documented(cluster, "web01", "waits").partition(",if=")[0]
 
     with VirtualMachine(f"{drive},node-name=disk", tmp_path) as machine:
         io(machine, "write -P 1 0 64k")

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 from guide_hosts import HEALTHY, IMAGE, WORK, bare_hosts
-from tests.guides import blocks
+from tests.guides import DOCS, blocks
 
 from sheepdog.testing.processes.services import missing_service
 
@@ -25,6 +25,16 @@ with Client("unix:/var/lib/sheepdog/sock") as cluster:
     for snapshot in cluster.list_snapshots():
         cluster.delete_snapshot(snapshot)
 END"""
+OWN_PROGRAMS = "mount -t tmpfs -o mode=755 tmpfs /usr/local/bin"  # /usr is read-only
+# A container cannot give QEMU its own namespaces and control groups.
+LIBVIRT = f"""set -e; {OWN_PROGRAMS}
+mkdir -p /etc/libvirt /root/.ssh /var/lib/libvirt/boot && ln -s /run /var/run
+mkdir /var/lib/usbutils && touch /var/lib/usbutils/usb.ids
+echo 'ssh-ed25519 AAAA operator' >/root/.ssh/id_ed25519.pub
+printf '%s\\n' 'user = "libvirt-qemu"' 'group = "libvirt-qemu"' 'security_driver = "none"' 'namespaces = []' \\
+    'cgroup_controllers = []' 'remember_owner = 0' >/etc/libvirt/qemu.conf
+printf '%s\\n' 'auth_unix_ro = "none"' 'auth_unix_rw = "none"' >/etc/libvirt/libvirtd.conf
+for daemon in virtlogd libvirtd; do systemd-run --unit=$daemon-of-test --service-type=notify $daemon; done"""
 
 
 @pytest.fixture(scope="module")
@@ -58,6 +68,11 @@ def load(hosts, *volumes):
     hosts.run(1, " && ".join(f"dog vdi import debian.qcow2 {volume}" for volume in volumes))
 
 
+def load_tutorial(hosts):
+    """The tutorial's volume and snapshot, which are all that the first example of a guide may need."""
+    hosts.run(1, "dog vdi import debian.qcow2 web01 && dog vdi snapshot -s monday web01")
+
+
 def test_tutorial(site):
     """The node runs as its own user, with Raft and TLS, and keeps thin objects on the data disk."""
     config = tomllib.loads(site.path(2, "/etc/sheepdog/sheep.toml").read_text())
@@ -78,19 +93,27 @@ def test_views_of_the_cluster(site):
     assert "objects" in site.follow(*blocks("census.md"))
     assert "thin" in site.follow(*blocks("thin.md"))
     assert "10.0.0.3" in site.follow(*blocks("scrub.md"))
+    assert "socket" in site.follow(blocks("security.md")[0])
+    assert "web01" in site.follow(blocks("tls.md")[0])
+
+
+def test_stopped_node(site):
+    """The files of a stopped node pass the check, and the node returns."""
+    load_tutorial(site)
+
+    site.follow(blocks("damaged-files.md")[0], anywhere=3)
+
+    assert site.is_whole(3)
 
 
 def test_volumes(site):
     """The page's volume keeps its data through snapshots, a rollback, an export, and the load of a saved cluster."""
-    steps = {
-        "dog vdi snapshot -s monday db-data": "dog vdi create db-data 1G && dog vdi create db-log 1G",
-        "dog vdi backup": "dog vdi snapshot -s tuesday web01",
-    }
+    load_tutorial(site)
 
-    site.follow(*blocks("volumes.md"), before=steps)
+    site.follow(*blocks("volumes.md"))
 
     assert site.has_image(2) and site.has_image(3, "-s tuesday web01")
-    assert site.path(1, f"{WORK}/web01.img.zst").stat().st_size > len(IMAGE)
+    assert site.path(1, f"{WORK}/web03.img.zst").stat().st_size > len(IMAGE)
 
 
 def test_attachments(site):
@@ -104,9 +127,9 @@ def test_attachments(site):
 
 def test_trash(site):
     """A deleted volume comes back with its data, and a purged one is gone."""
-    load(site, "web01", "old")
+    load_tutorial(site)
 
-    site.follow(*blocks("trash.md"), before={"dog vdi trash purge": "dog vdi delete old"})
+    site.follow(*blocks("trash.md"), before={"dog vdi trash purge": "dog vdi create old 1G && dog vdi delete old"})
 
     assert site.has_image(2) and site.json(1, "dog vdi trash list") == []
     site.run(1, "dog vdi trash keep off")
@@ -124,25 +147,26 @@ def test_write_back(site):
 def test_changed_blocks(site):
     """Both dog and an NBD client find the block that was written between two snapshots."""
     needs("nbdinfo")
-    site.run(1, "dog vdi create alice 1G && dog vdi snapshot -s monday alice")
-    site.run(1, "echo x | dog vdi write alice 12M && dog vdi snapshot -s tuesday alice")
+    load_tutorial(site)
+    site.run(1, "echo x | dog vdi write web01 3M")
 
-    assert site.follow(*blocks("changed-blocks.md")).count(str(12 << 20)) >= 2
+    assert site.follow(*blocks("changed-blocks.md")).count(str(3 << 20)) >= 2
 
 
 def test_moves_and_jobs(site):
     """Volumes keep their data when they move to another redundancy and class, and jobs can be followed by their ids."""
+    first, classes = blocks("move.md")
+    load_tutorial(site)
+    site.follow(first)
     for host in site.running:
         site.configure(host, 'disk-class = ["ssd"]\n')
         site.run(host, f"{RESTART} && {HEALTHY}")
-    load(site, "archive", "web01")
-    site.run(1, "dog vdi snapshot -s monday web01 && dog vdi clone -s monday web01 web02")
 
-    site.follow(*blocks("move.md"))
+    site.follow(classes)
     site.values[" ID"] = " " + site.json(1, "dog cluster jobs --all")[0]["id"]
     site.follow(*blocks("jobs.md"))
 
-    assert all(site.has_image(2, volume) for volume in ("archive", "web01", "web02"))
+    assert all(site.has_image(2, volume) for volume in ("web01", "web02"))
 
 
 def test_rest_and_tenants(site):
@@ -150,7 +174,7 @@ def test_rest_and_tenants(site):
     needs("curl")
     local, remote = blocks("rest.md")[:2], blocks("rest.md")[2:]
 
-    assert '"web01"' in site.follow(*local)
+    assert '"db01"' in site.follow(*local)
     assert str(2 << 40) in site.follow(*blocks("tenants.md"))
     assert '"state"' in site.follow(*remote)
 
@@ -183,13 +207,14 @@ def test_s3_swift_and_backups(site):
     listed = site.follow(*clients)
     assert "snapshots/" in listed and "2026/name" in listed
 
-    load(site, "web-1")
+    load_tutorial(site)
     site.run(1, "AWS_ENDPOINT_URL=http://127.0.0.1:8000 AWS_DEFAULT_REGION=any AWS_EC2_METADATA_DISABLED=true")
     site.run(1, 'mkdir /mnt/records && curl --fail -X PUT -H "X-Auth-Token: $TOKEN" $AWS_ENDPOINT_URL/v1/s3/bucket')
-    site.values["2026-08-01 14:30"] = "2100-01-01 14:30"
-    site.follow(*blocks("backup.md"))
+    changed = "echo newer | dog vdi write web01 && dog vdi schedule web01 --daily 3"
+    site.follow(*blocks("backup.md"), before={"dog vdi rename web01 ": changed})
 
-    assert site.has_image(2, "web-1-old")
+    assert site.has_image(2) and site.has_image(2, "-s monday web01-old") and not site.has_image(2, "web01-old")
+    assert b"web01-old" in site.run(1, "dog vdi schedule list").stdout
 
 
 def test_mount(site):
@@ -219,22 +244,44 @@ def test_encryption(site):
 def test_nbd(site):
     """QEMU's user opens a volume on the socket, and a client with a certificate on the network."""
     needs("nbdcopy")
-    load(site, "alice")
+    load_tutorial(site)
 
     site.follow(*blocks("nbd.md"))
 
-    site.run(2, "dog cluster certificate client guest.pem alice && dog cluster certificate split guest.pem guest")
-    assert site.run(2, f"nbdcopy 'nbds://10.0.0.1/alice?tls-certificates={WORK}/guest' -").stdout == IMAGE
+    site.run(2, "dog cluster certificate client guest.pem web01 && dog cluster certificate split guest.pem guest")
+    assert site.run(2, f"nbdcopy 'nbds://10.0.0.1/web01?tls-certificates={WORK}/guest' -").stdout == IMAGE
 
 
 def test_nvme(site):
     """The node offers an attached volume on its portal, and accepts the secret that nvme-cli makes."""
     needs("nvme")
     site.values["HOST_NQN"] = "nqn.2014-08.org.example:client"
-    site.configure(1, 'nvme = "10.0.0.1:4420"\n')
-    site.run(1, f"{RESTART} && dog vdi create data 1G")
 
     assert "-a 10.0.0.1 -s 4420" in site.follow(*blocks("nvme.md"))
+
+
+def test_libvirt(site):
+    """A libvirtd of the system starts a clone of the tutorial's snapshot as its own user, and adds a disk to it."""
+    needs("libvirtd", "virt-install", "xorrisofs")
+    load_tutorial(site)
+    site.run(2, LIBVIRT)
+    site.values["virt-install "] = "virt-install --boot emulator=/usr/local/bin/qemu-reconnect --network none "
+    site.values["--memory 2048"] = "--memory 128"
+
+    try:
+        shown = site.follow(*blocks("libvirt.md"), anywhere=2)
+        for disk in (0, 1):
+            write = f'qemu-io -d /machine/peripheral/virtio-disk{disk}/virtio-backend "write -P 7 4M 4k"'
+            site.run(2, f"virsh qemu-monitor-command alice --hmp '{write}'")
+        qemu = site.run(2, "ps -ww -o user:20=,args= $(cat /run/libvirt/qemu/alice.pid)").stdout.decode()
+    finally:
+        site.run(2, "virsh destroy alice; systemctl stop libvirtd-of-test virtlogd-of-test", check=False)
+
+    documented = (DOCS / "libvirt.md").read_text().split("```xml\n")[1].partition("```")[0]
+    assert all(line in shown for line in documented.splitlines() if "<reconnect" not in line)
+    assert qemu.startswith("libvirt-qemu ") and '"reconnect-delay":7200' in qemu and "cloudinit.iso" in qemu
+    assert site.run(3, "dog vdi read alice 0 4100K").stdout == IMAGE[: 4 << 20] + b"\7" * 4096
+    assert site.run(3, "dog vdi read alice-data 4M 4K").stdout == b"\7" * 4096 and site.has_image(3)
 
 
 def test_openstack(site):
@@ -253,12 +300,12 @@ def test_mirror(site):
     site.run(7, "dog cluster certificate administrator site2.pem")
     for host in site.running:
         site.run(host, "cp site2.pem /etc/sheepdog")
-    load(site, "web-1 -c 1", "web-2 -c 1")
+    load(site, "web01 -c 1")
 
     site.follow(*blocks("mirror.md"))
 
-    site.run(7, "dog vdi mirror promote web-1 web-2")
-    assert site.has_image(7, "web-2")
+    site.run(7, "dog vdi mirror promote web01")
+    assert site.has_image(7)
     site.run(1, "dog cluster schedule remove second-site")
     site.stop(7)
 
@@ -267,7 +314,7 @@ def test_faults_and_upgrade(site):
     """The commands that steer recovery work, and so do the steps of an upgrade."""
     load(site, "web01")
     site.follow(*blocks("faults.md"))
-    site.run(1, "dog cluster recover enable && dog node recovery set-throttle 0 0")
+    site.run(1, "dog node recovery set-throttle 0 0")
 
     site.follow(*blocks("upgrade.md"))
 
@@ -284,6 +331,19 @@ def test_only_data_disk(site):
     assert site.is_whole(2) and site.run(2, "findmnt -S /dev/sdc && ! findmnt -S /dev/sdb").stdout
 
 
+def test_remove_disk(site):
+    """A host gives up one of its two disks, which is then blank, and gets less weight."""
+    site.run(3, "dog node md plug --force --erase /dev/sdc && dog cluster reweight")
+    load(site, "web01")
+    site.run(1, HEALTHY)
+    weights = [node["vnodes"] for node in site.json(1, "dog node list")]
+
+    site.follow(*blocks("runbooks.md", "## Remove a disk for good"))
+
+    assert site.is_whole(3) and site.run(3, "! blkid -p /dev/sdc && grep -c sheepdog /etc/fstab").stdout == b"1\n"
+    assert site.json(1, "dog node list")[2]["vnodes"] < weights[2]
+
+
 def test_maintenance(site):
     """A host goes into maintenance and is then removed, and disks come and go. The volume stays intact."""
     load(site, "web01")
@@ -295,6 +355,27 @@ def test_maintenance(site):
     site.follow(*blocks("maintenance.md"), before=steps)
 
     assert site.is_whole(4) and not site.path(3, "/etc/sheepdog/sheep.toml").exists()
+
+
+def test_proxmox_hosts_and_uninstalling(hosts):
+    """Three hosts store data and a fourth does not, as the plugin needs them. Uninstalling leaves nothing of that."""
+    hosts.run(1, f"{OWN_PROGRAMS} && echo 'USERGROUPS_ENAB yes' >/etc/login.defs")  # as on Debian
+    hosts.follow(*blocks("getting-started.md", "## Install"), *blocks("proxmox.md"))
+    assert [node["vnodes"] > 0 for node in hosts.json(4, "dog node list")] == [True, True, True, False]
+    for host in (1, 4):
+        config = tomllib.loads(hosts.path(host, "/etc/sheepdog/sheep.toml").read_text())
+        assert (config["myaddr"], config["local-access"]) == (f"10.0.0.{host}", "socket")
+    assert hosts.run(1, "/usr/local/bin/dog node list").stdout
+
+    shut_down, remove = blocks("runbooks.md", "## Uninstall Sheepdog")
+    hosts.follow(shut_down)
+    hosts.stop(1, by=0)
+    hosts.running = [1]
+    hosts.follow(remove)
+
+    files = "find /etc /opt /var/lib /usr/local/bin -name '*sheep*' -o -name dog"
+    left = f"{files}; grep sheepdog /etc/fstab /etc/passwd /etc/group; blkid -p /dev/sdb"
+    assert hosts.run(1, left, check=False).stdout == b""
 
 
 def test_prepare_and_reinstall_hosts(hosts):
@@ -322,11 +403,10 @@ def test_prepare_and_reinstall_hosts(hosts):
 def test_tls(hosts):
     """A renewed certificate works after a rotation of the cluster's secrets, and no longer once it is revoked."""
     hosts.start_tutorial()
-    load(hosts, "web02")
     remote = "dog vdi list -a 10.0.0.1 --certificate admin.pem"
 
     hosts.follow(*blocks("tls.md", "## Issue certificates"), *blocks("tls.md", "## Rotation"))
-    assert b"web02" in hosts.run(4, remote).stdout
+    assert b"web01" in hosts.run(4, remote).stdout
 
     hosts.follow(*blocks("tls.md", "## Revocation"))
     assert hosts.run(4, remote, check=False).returncode and hosts.has_image(2)
@@ -365,7 +445,7 @@ def test_lost_writes_and_stopped_nodes(hosts):
     for host in (1, 2):
         hosts.run(host, f"cp -a /var/lib/sheepdog /mnt/host{host} && cp -a /var/lib/sheepdog-disks/* /mnt/disk{host}")
 
-    hosts.follow(*blocks("damaged-files.md"))
+    hosts.follow(*blocks("damaged-files.md")[1:])
     assert hosts.path(1, f"{WORK}/vm1.raw").read_bytes() == b"newer\n" + IMAGE[6:]
 
     hosts.run(1, "systemctl start sheepdog")
@@ -376,8 +456,9 @@ def test_lost_writes_and_stopped_nodes(hosts):
 
 def test_local_access(hosts):
     """A new cluster has the mode socket, and one with the mode loopback changes to it."""
-    new, one_volume, switch = blocks("security.md")
-    assert "socket" in hosts.follow(new)
+    show, one_volume, switch = blocks("security.md")
+    hosts.start_alone(1)
+    assert "socket" in hosts.follow(show)
     hosts.run(1, "groupadd web01")
     hosts.follow(one_volume)
     hosts.follow(*blocks("sheep.md", "## As a service"))
