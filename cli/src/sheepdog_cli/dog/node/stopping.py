@@ -6,20 +6,17 @@ from contextlib import suppress
 
 from sheepdog.client.management import SheepTooOld
 from sheepdog.errors import ProtocolError, TransportError
-from sheepdog.wire.extensions import HEALTH
 from sheepdog_cli.dog.management import cluster
-from sheepdog_cli.dog.session import Session, decode_map
-
-ANSWER_BYTES_MAX = 1 << 20
+from sheepdog_cli.dog.node.health import health
+from sheepdog_cli.dog.session import Session
 
 
 def serving_node(session: Session) -> str | None:
     """The ``address:port`` of the contacted node, if that serves guests now and is one of ours."""
     with suppress(TransportError, ProtocolError):
         if session.knows_extensions():
-            response = session.call(HEALTH, data_length=ANSWER_BYTES_MAX)
-            health = {} if response.result else decode_map(response.body) or {}
-            return health.get("node") if health.get("serving") else None
+            report = health(session)
+            return report.get("node") if report.get("serving") else None
     return None
 
 
