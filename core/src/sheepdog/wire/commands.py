@@ -329,6 +329,7 @@ class FinishUpgrade(Command):
 class Quorum(Command):
     do, room, query, any_status = "quorum", 64 * 1024, True, True
     present: Sequence[str] = ()
+    any_driver: bool = False
 
 
 class RestoreQuorum(Command):

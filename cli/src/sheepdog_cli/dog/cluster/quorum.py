@@ -76,9 +76,12 @@ def _ask(session: Session, node: str, command: commands.Quorum | commands.Restor
         raise ConfigError(f"{node} runs an older release; upgrade it first") from None
 
 
-def ask_quorum(session: Session, node: str) -> Answer | None:
-    """What a node knows of the members and the voters, in any state; ``None`` if it does not answer."""
-    return _ask(session, node, commands.Quorum())
+def ask_quorum(session: Session, node: str, *, any_driver: bool = False) -> Answer | None:
+    """What a node knows of the members and the voters, in any state; ``None`` if it does not answer.
+
+    :param any_driver: a driver without built-in servers is no error, and has no voters.
+    """
+    return _ask(session, node, commands.Quorum(any_driver=any_driver))
 
 
 def _is_member(session: Session, node: str) -> bool:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 from sheepdog.client.connection import format_address
@@ -190,15 +191,15 @@ def _renew_certificate(transport: str, wanted: Moves) -> None:
 
 def _await_cluster(settings: Settings, session: Session, wanted: Moves, since: int) -> list[str]:
     """Waits until the cluster runs with this host, or returns the hosts on which the command has yet to run."""
-    began_s = time.monotonic()
+    began_s, ask = time.monotonic(), partial(ask_quorum, session, any_driver=not driver.uses_raft(settings.cluster))
     while True:
-        own = ask_quorum(session, session.address)
+        own = ask(session.address)
         if own is not None and own["serving"]:
             return []
         members = own["members"] if own is not None else []
         nodes = sorted({*members, *(moves.moved(node, wanted) for node in members)})
         with ThreadPoolExecutor(len(nodes) or 1) as threads:
-            found = dict(zip(nodes, threads.map(lambda node: ask_quorum(session, node), nodes), strict=True))
+            found = dict(zip(nodes, threads.map(ask, nodes), strict=True))
         waited_s = time.monotonic() - began_s
         if own is not None and not any(answer and answer["serving"] for answer in found.values()):
             answers = {node: found[node] for node in sorted({moves.moved(node, wanted) for node in members})}

@@ -21,7 +21,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters
+from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.wire import commands
 
 logger = logging.getLogger(__name__)
@@ -38,7 +38,12 @@ class Quorum:
 
     async def describe(self, command: commands.Quorum) -> Fields:
         state, present = self._state, command.present
-        voters, own = await self._driver.servers(state.me)
+        try:
+            voters, own = await self._driver.servers(state.me)
+        except ConfigError:
+            if not command.any_driver:
+                raise
+            voters, own = (), None
         epochs = range(max(1, min(self._backend.recovery.clean_epoch, state.epoch)), state.epoch + 1)
         gap = await find_gap(
             epochs, self._membership.epoch_ring, redundancies(state), lambda node, _: node.text in present
