@@ -112,6 +112,7 @@ CASES = [
         hosts=(PLAIN,) * 3, redundancies=("2",), faults=("kill",), commands=("move_to_class", "flatten", "snapshot"),
         disk_class="ssd",
     ),
+    case("expire", ["a vid is spent"], hosts=THREE, redundancies=("2",), faults=("outage",), commands=("expire",)),
     case("short_reads", ["a read is short"], hosts=THREE, redundancies=("2:1",), faults=("short_reads",)),
     case(
         "failing_writes", ["a write fails", "a page of a failed flush is lost"],

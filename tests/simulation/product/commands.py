@@ -6,6 +6,7 @@ A command about volumes is repeated until it succeeds. The cluster may refuse on
 import os
 from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 
 import cbor2
 
@@ -198,6 +199,22 @@ class Operator:
         if image := self._pick(self.world.snapshots):
             self.world.snapshots.remove(image)
             self.insist(f"delete {image.export}", lambda: self.call("delete_snapshot", (image.volume, image.tag)))
+
+    def expire(self):
+        """As a schedule that keeps only its last snapshot, so that vids are spent during the faults."""
+        if volume := self._pick(self.world.volumes):
+            tags = [f"s{next(self.world.numbers)}" for _ in range(3)]
+            for new, old in zip([*tags, None], [None, *tags], strict=True):
+                if new:
+                    self.insist(
+                        f"snapshot {volume.volume}@{new}", partial(self.call, "take_snapshot", volume.volume, new)
+                    )
+                if old:
+                    self.insist(
+                        f"delete {volume.volume}@{old}", partial(self.call, "delete_snapshot", (volume.volume, old))
+                    )
+                if self.random.random() < 0.3:
+                    self.world.burst(2)
 
     def resize(self):
         volume = self._pick(self.world.volumes)

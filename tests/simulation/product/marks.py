@@ -40,6 +40,7 @@ LOGGED = {
     "a guest waits for a host": r"a guest waits; ",
     "a node steps aside": r"steps aside:",
     "a sick node returns": r"returns to service",
+    "a vid is spent": r"need no inode any more",
     "a voter cannot write": r"this voter stops responding",
 }
 ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run to run

@@ -27,6 +27,7 @@ COMMANDS = {
     "snapshot": 6, "clone": 3, "create": 1, "delete": 1, "delete_snapshot": 2, "resize": 2, "roll_back": 2, "move": 3,
     "join": 2, "drain": 2, "plug": 1, "drain_disk": 1, "maintenance": 1, "compare": 3, "alter_copies": 3,
     "move_to_class": 4, "flatten": 3, "fence": 2,
+    "expire": 4,
 }  # fmt: skip
 
 

@@ -17,6 +17,7 @@ from .guests import read_image
 from .lost_disks import replace_damaged_disks
 from .plan import PREALLOCATED, WITNESS, WRITE_BACK
 from .scattered import scatter
+from .spent import check_spent
 from .system.kernel import kernel, sleep
 
 WINDOW_S = (0.05, 1.0, 6.0)  # the faults and commands of a round begin within one of these times
@@ -157,6 +158,7 @@ class Scenario:
         world.is_disturbed = False
         healed.settle(began)
         self._compare_replicas()
+        check_spent(world)
 
     def _compare_replicas(self):
         healed = self.world.rules.healed

@@ -9,6 +9,7 @@ import xxhash
 
 from sheepdog import plugins
 from sheepdog.daemon import process
+from sheepdog.daemon.catalog import spending
 from sheepdog.daemon.objects import resync_scheduler
 from sheepdog.daemon.scrub import scrub
 from sheepdog.daemon.storage import opening, upkeep
@@ -86,6 +87,7 @@ def tune(plan):
     _replace(log, "LOG_BYTES", plan.log_bytes)
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
+    _replace(spending, "DELAY_S", plan.period_s / 4)
     _replace(upkeep, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
     _replace(reclaim, "move", _marked_move)

@@ -202,7 +202,7 @@ def used_vids(call: Call) -> list[int]:
     :raises RequestError: refused.
     """
     used, deleted = vid_bitmaps(call)
-    return [vid for vid in used if vid not in deleted]
+    return list(used.without(deleted))
 
 
 def vid_bitmaps(call: Call) -> tuple[VidBitmap, VidBitmap]:

@@ -17,7 +17,7 @@ def vids_named(call: Call, name: bytes) -> list[int]:
     :raises RequestError: refused.
     """
     used, deleted = vid_bitmaps(call)
-    vids: list[int] = [vid for vid in used if vid not in deleted]
+    vids: list[int] = list(used.without(deleted))
     if len(vids) <= FEW_VDIS or cluster_info(call).flags & FLAG_RECYCLE_VID:
         return vids
     # Vids are allocated upwards from the hash of the name and never freed, so those of a name are in one run. The

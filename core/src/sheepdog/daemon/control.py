@@ -34,6 +34,7 @@ from sheepdog.daemon.catalog.locks import Locks
 from sheepdog.daemon.catalog.object_search import ObjectSearch
 from sheepdog.daemon.catalog.renames import Renames
 from sheepdog.daemon.catalog.retained import RetainedVolumes
+from sheepdog.daemon.catalog.spending import Spending
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
@@ -223,6 +224,7 @@ class Control:
         unmapped = UnmappedObjects(
             self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers), spawn
         )
+        self.spending = Spending(self.vdis, backend, clock, spawn)
         self._programs = ProgramJobs(self.jobs, self.settings, clock)
         self.attachments = VolumeAttachments(self.vdis, peers, data.gateway, self.features)
         self.commands = Commands(

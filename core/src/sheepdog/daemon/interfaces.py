@@ -136,6 +136,18 @@ class Recovery(Protocol):
     def volume_deleted(self) -> None:
         """Removes what a permanently deleted volume may have left behind."""
 
+    def whole(self) -> bool:
+        """Whether the current epoch is clean, and this node is neither recovering nor missing a shard."""
+
+    async def vids_with_objects(self) -> set[int]:
+        """The vids of which any member has a live or stale object other than the inode.
+
+        :raises RequestError: the epoch ended before all had answered.
+        """
+
+    def vids_spent(self, vids: set[int]) -> None:
+        """Removes the local objects of these vids, once all members have stored that they are spent."""
+
     async def retire_all(self, epoch: int) -> None:
         """Marks every live shard that may be outdated as stale in ``epoch``."""
 

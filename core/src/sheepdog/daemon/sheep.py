@@ -231,6 +231,7 @@ class Sheep:
             answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
             ask=lambda node, query: self.control.censuses.ask(node, query.pack()), divergent=self.divergent,
+            confirm=lambda: self.control.barrier.confirm(),
             inspect_all=inspector.inspect_all, logs=self._applied_logs, is_gateway=shards is None,
         )  # fmt: skip
         throttle = config.recovery_throttle

@@ -2,12 +2,15 @@
 
 The table is the same on every member once the same events were processed (membership). The data path asks two things of
 it for every request, whether a volume is a snapshot and how its objects are stored, so each is one dictionary lookup.
+
+A spent vid (``model.spent_ids``) is in both bitmaps and has no state. The parent in a state is never spent: the nearest
+ancestor that is not takes its place.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 
 from sheepdog.model.families import Families
 from sheepdog.model.inode import InodeHeader
@@ -15,6 +18,7 @@ from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX
 from sheepdog.model.node import NodeId
 from sheepdog.model.overlays import ORIGINS_MAX
 from sheepdog.model.placement import Placing
+from sheepdog.model.spent_ids import SpentId, SpentIds
 from sheepdog.model.tag_index import TagIndex
 from sheepdog.model.vdi_state import LockState, LockType, VdiState
 from sheepdog.model.vid_bitmap import VidBitmap
@@ -39,6 +43,14 @@ class VdiPicture:
     known: Mapping[int, VdiState]
     in_use: VidBitmap
     deleted: VidBitmap
+    spent: SpentIds = field(default_factory=SpentIds)
+
+    def unspent(self, vids: VidBitmap) -> VidBitmap:
+        """Those of the vids that are not spent."""
+        spent = VidBitmap()
+        for some in self.spent.ranges():
+            spent.add_range(some)
+        return vids.without(spent)
 
     def states(self) -> list[VdiState]:
         """All states, ordered by vid."""
@@ -56,6 +68,10 @@ class VdiTable:
     def __init__(self) -> None:
         self.in_use = VidBitmap()
         self.deleted = VidBitmap()
+        self.spent = SpentIds()
+        self.touched_pages: set[int] = set()
+        """The pages of ``spent`` that have changed since their rows were written."""
+        self._tombstones: set[int] = set()  # the deleted volumes that have a state
         self.going: dict[int, Going] = {}
         """Deleted volumes whose objects have not all been freed."""
         self.half_done: dict[int, tuple[int, int]] = {}
@@ -94,7 +110,7 @@ class VdiTable:
 
     @classmethod
     def restored(cls, picture: VdiPicture) -> VdiTable:
-        """A table with the content of another one's ``picture``."""
+        """A table with the content of another one's ``picture``. The spent vids follow with the metadata."""
         table = cls()
         for state in picture.states():
             table.put(state)
@@ -103,7 +119,7 @@ class VdiTable:
 
     def picture(self) -> VdiPicture:
         """A copy of the table. It shares the states, so it costs a few microseconds for a hundred volumes."""
-        return VdiPicture(dict(self._states), self.in_use.copy(), self.deleted.copy())
+        return VdiPicture(dict(self._states), self.in_use.copy(), self.deleted.copy(), self.spent.copy())
 
     # ---- data path
 
@@ -114,7 +130,9 @@ class VdiTable:
 
     def readonly(self, vid: int) -> bool:
         """Whether data objects of this volume must not change any more, because it is a snapshot."""
-        return vid in self.snapshots
+        if vid in self._states or (spent := self.spent.get(vid)) is None:
+            return vid in self.snapshots
+        return spent.snapshot  # a client that has missed the snapshot then looks the name up again
 
     def is_retiring(self, vid: int) -> bool:
         """Whether the volume is becoming a snapshot, and its successor is not complete yet."""
@@ -138,6 +156,30 @@ class VdiTable:
     def states(self) -> list[VdiState]:
         """All states, ordered by vid."""
         return [self._states[vid] for vid in sorted(self._states)]
+
+    def existing(self) -> VidBitmap:
+        """The vids that are in use and not deleted."""
+        return self.in_use.without(self.deleted)
+
+    def tombstones(self) -> Set[int]:
+        """The deleted volumes that still have a state. Do not await while using the set."""
+        return self._tombstones
+
+    @property
+    def ids_used(self) -> int:
+        """How many vids no new volume can get."""
+        return len(self._states) + len(self.spent)
+
+    def first_free(self, start: int) -> int | None:
+        """The lowest vid from ``start`` on that is not in use, and that no volume names as its parent."""
+        vid = self.in_use.first_clear(start)
+        while vid is not None and vid in self._families.strangers:
+            vid = self.in_use.first_clear(vid + 1)
+        return vid
+
+    def names(self) -> set[bytes]:
+        """The names of all volumes and snapshots."""
+        return {state.name for state in self._states.values() if state.name}
 
     def take_changes(self, *, whole: bool) -> dict[int, VdiState | None]:
         """The volumes that have changed since the last call, or all, by ascending vid; ``None`` for a free number.
@@ -207,6 +249,10 @@ class VdiTable:
         """
         vid = state.vid
         known = self._states.get(vid)
+        if known is None and vid in self.spent:
+            return
+        if state.parent_vid not in self._states and state.parent_vid in self.spent:
+            state = replace(state, parent_vid=self.spent.unspent(state.parent_vid))
         if known is not None and known.name and not state.name and not state.deleted:
             state = replace(state, name=known.name, snap_id=known.snap_id)
         if known is not None and known.revision > state.revision:
@@ -231,6 +277,7 @@ class VdiTable:
         if known is None or known.unlocked() != state.unlocked():
             self.touched.add(vid)
         self._families.put(state)
+        (self._tombstones.add if state.deleted else self._tombstones.discard)(vid)
         if state.lock_state is not LockState.UNLOCKED:
             self._locked.add(vid)
             self.abandoned.pop(vid, None)
@@ -288,13 +335,44 @@ class VdiTable:
 
     def forget(self, vid: int) -> None:
         """Forgets ``vid``, which is then free again."""
-        self.born.discard(vid)
-        self.going.pop(vid, None)
         self.in_use.discard(vid)
         self.deleted.discard(vid)
+        self._families.pop(vid)
+        self._drop(vid)
+
+    def is_dispensable(self, vid: int) -> bool:
+        """Whether the volume's deletion has ended, and it is not the root of a family."""
+        if vid not in self._tombstones or vid in self.going:
+            return False
+        return bool(self._states[vid].parent_vid) or not self.children(vid)
+
+    def spend(self, records: Sequence[SpentId]) -> None:
+        """Drops the states of these deleted volumes for ever."""
+        self.touched_pages.update(self.spent.add(records))
+        for vid, *_ in records:
+            self._families.splice(vid)
+            self._drop(vid)
+
+    def restore_spent(self, spent: SpentIds) -> None:
+        """Takes the spent vids from the metadata, which overrules the inodes of a host that has missed a deletion."""
+        self.spent = spent
+        for vids in spent.ranges():
+            self.in_use.add_range(vids)
+            self.deleted.add_range(vids)
+        for vid in [vid for vid in self._states if vid in spent]:
+            self._families.splice(vid)
+            self._drop(vid)
+            self.half_done.pop(vid, None)
+        for state in [state for state in self._states.values() if state.parent_vid in spent]:
+            self.put(state)
+
+    def _drop(self, vid: int) -> None:
+        """Removes a vid that has lost its state from all indexes."""
+        self.born.discard(vid)
+        self.going.pop(vid, None)
         self.abandoned.pop(vid, None)
         self.touched.add(vid)
-        self._families.pop(vid)
+        self._tombstones.discard(vid)
         self._locked.discard(vid)
         self.edition = object()
         self.schemes.pop(vid, None)
@@ -310,6 +388,9 @@ class VdiTable:
         self.going.clear()
         self.in_use.clear()
         self.deleted.clear()
+        self.spent = SpentIds()
+        self.touched_pages.clear()
+        self._tombstones.clear()
         self.abandoned.clear()
         self._families.clear()
         self._locked.clear()
@@ -336,6 +417,8 @@ class VdiTable:
             vid = theirs.vid
             self.in_use.add(vid)
             ours = self._states.get(vid)
+            if ours is None and vid in self.spent:
+                continue
             if ours is None:
                 self.put(theirs.unlocked())
                 if theirs.owner is not None:
@@ -420,6 +503,20 @@ class VdiTable:
     def living(self, vid: int, past: Container[int] = ()) -> Iterator[int]:
         """Those volumes, the nearest first, without the descendants of those that are in ``past`` by then."""
         return self._families.living(vid, past)
+
+    def heirs(self, vids: Iterable[int]) -> set[int]:
+        """The volumes whose maps may name objects of these: their descendants that are living, or not freed yet."""
+        return {one for one in self._families.descendants(vids) if one not in self._tombstones or one in self.going}
+
+    def possible_ancestors(self, vid: int, among: Set[int]) -> set[int]:
+        """Those of the vids that the volume descends from; all of them if one of its ancestors is unknown."""
+        line: set[int] = set()
+        while vid and vid not in line:
+            if (known := self._states.get(vid)) is None:
+                return set(among)
+            line.add(vid)
+            vid = known.parent_vid
+        return line.intersection(among)
 
     def inherited(self, vid: int) -> set[int]:
         """The deleted ancestors whose objects only this volume and its descendants can still name."""

@@ -11,7 +11,8 @@ The index also tracks unknown parents, because their descendants may descend fro
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator, Set
+from dataclasses import replace
 
 from sheepdog.model.name_index import NameIndex
 from sheepdog.model.vdi_state import VdiState
@@ -74,6 +75,23 @@ class Families:
             if vid in self._lines:
                 self._count(state.parent_vid, -1)
 
+    def splice(self, vid: int) -> None:
+        """Removes the state of a volume, and gives its children to its parent. It visits no other ancestor."""
+        state = self.states[vid]
+        if not state.deleted:
+            self.put(state := replace(state, deleted=True))
+        parent, children = state.parent_vid, self.children(vid)
+        del self.states[vid]
+        self._children.pop(vid, None)
+        if parent and parent != vid:
+            self._disown(parent, vid)
+        for child in children - {vid}:
+            self.states[child] = replace(self.states[child], parent_vid=parent)
+            if parent:
+                self._adopt(parent, child)
+        if (lines := self._lines.pop(vid, 0)) and parent in self._lines:
+            self._lines[parent] += lines - 1
+
     def clear(self) -> None:
         """Removes all states."""
         for content in (self.states, self._children, self._lines, self._strangers):
@@ -95,6 +113,21 @@ class Families:
                 if other and other not in found and len(found) < count_max:
                     found[other] = found[one] + 1
                     queue.append(other)
+        return found
+
+    @property
+    def strangers(self) -> Set[int]:
+        """The unknown parents that have a living descendant."""
+        return self._strangers
+
+    def descendants(self, vids: Iterable[int]) -> set[int]:
+        """The volumes that descend from any of these, or from an unknown parent. Deleted ones are included."""
+        found: set[int] = set()
+        queue = [*vids, *self._strangers]
+        for one in queue:
+            new = self.children(one) - found
+            found |= new
+            queue += new
         return found
 
     def may_live_on(self, vid: int) -> bool:

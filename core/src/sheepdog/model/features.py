@@ -25,6 +25,7 @@ class Feature(StrEnum):
     METADATA = "metadata"
     RECODING = "recoding"
     SHARES = "shares"
+    SPENT_IDS = "spent-ids"
     STRIPE_UNITS = "stripe-units"
     TENANTS = "tenants"
     THIN = "thin"

@@ -64,7 +64,8 @@ HOST = "host"  # a sheep's address -> a ``model.hosts.HostRow``
 # Each node writes these from its own state. They do not count against ``TOTAL_BYTES_MAX``, and no client sets them.
 VID = ".vid"  # a vid, in hexadecimal -> its name, redundancy and placement
 CODING = ".coding"  # an erasure policy byte, in hexadecimal -> its plugin and the form of its shards
-RECORDED = (VID, CODING)
+SPENT = ".spent"  # a page of vids, in hexadecimal -> those of them that ``model.spent_ids`` describes
+RECORDED = (VID, CODING, SPENT)
 
 # What tenants have made and set. These are named by stable ids, so they need not follow a volume's name.
 TENANT_BYTES = "tenant-bytes"  # a volume -> the two sizes between which its bytes count against a quota

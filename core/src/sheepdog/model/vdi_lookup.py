@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import chain
 
 from sheepdog.errors import RequestError, SheepdogError, TagNotFound, VdiNotFound
 from sheepdog.model.hashing import vdi_hash
@@ -92,7 +93,7 @@ def lookup(
     generator ends the lookup, so a header that cannot be read is never taken for "no such VDI".
 
     :param in_use: numbers ever given to a VDI (with recycling: not freed yet).
-    :param deleted: numbers of deleted VDIs.
+    :param deleted: numbers of deleted VDIs. Their headers are needed only with recycling.
     :param recycle: the cluster was formatted with recycling of vids.
     :param strays: further numbers of VDIs that may have been renamed to that name.
     """
@@ -105,9 +106,9 @@ def lookup(
         left = vdi_hash(name) or 1
         free = in_use.first_clear(left)
         if free is not None:
-            candidates = iter(range(free - 1, left - 1, -1))
+            candidates = _undeleted(left, free - 1, deleted)
         elif (free := in_use.first_clear(1)) is not None:
-            candidates = iter([*range(free - 1, 0, -1), *range(VID_MAX, left - 1, -1)])
+            candidates = chain(_undeleted(1, free - 1, deleted), _undeleted(left, VID_MAX, deleted))
     if free is None:
         return LookupResult(LookupOutcome.FULL)
 
@@ -134,6 +135,13 @@ def lookup(
         outcome = LookupOutcome.NO_VDI if header.is_snapshot else LookupOutcome.FOUND
         return LookupResult(outcome, vid, header, free, header.snap_id + 1)
     return LookupResult(LookupOutcome.NO_TAG if wrong_tag else LookupOutcome.NO_VDI, free=free)
+
+
+def _undeleted(first: int, last: int, deleted: VidBitmap | None) -> Iterator[int]:
+    """The numbers from ``last`` down to ``first``, without the deleted ones."""
+    run = VidBitmap()
+    run.add_range(range(first, last + 1))
+    return (run if deleted is None else run.without(deleted)).descending()
 
 
 def _all_used(in_use: VidBitmap, deleted: VidBitmap | None) -> Iterator[int]:

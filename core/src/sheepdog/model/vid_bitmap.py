@@ -45,6 +45,14 @@ class VidBitmap:
             part = self._parts[number] = bytearray(_PART_BYTES)
         part[(vid & _IN_PART) >> 3] |= 1 << (vid & 7)
 
+    def add_range(self, vids: range) -> None:
+        """Adds consecutive vids, at a cost that hardly depends on their number."""
+        for number in range(vids.start >> _PART_SHIFT, (vids.stop - 1 >> _PART_SHIFT) + 1) if vids else ():
+            base = number << _PART_SHIFT
+            bits = (1 << min(vids.stop - base, _IN_PART + 1)) - (1 << max(vids.start - base, 0))
+            bits |= int.from_bytes(self._parts.get(number, _EMPTY), "little")
+            self._parts[number] = bytearray(bits.to_bytes(_PART_BYTES, "little"))
+
     def discard(self, vid: int) -> None:
         """Removes ``vid`` from the set, if it is a member."""
         number = vid >> _PART_SHIFT
@@ -82,9 +90,8 @@ class VidBitmap:
         """All members, the highest first."""
         for number in sorted(self._parts, reverse=True):
             part = self._parts.get(number, _EMPTY)
-            for byte in range(_PART_BYTES - 1, -1, -1):
-                if part[byte]:
-                    yield from reversed(_members(number, byte, part[byte]))
+            for byte in reversed([match.start() for match in _NOT_EMPTY.finditer(part)]):
+                yield from reversed(_members(number, byte, part[byte]))
 
     def __len__(self) -> int:
         return sum(int.from_bytes(part, "little").bit_count() for part in self._parts.values())
@@ -117,6 +124,15 @@ class VidBitmap:
             ours = self._parts.get(number, _EMPTY)
             merged = int.from_bytes(ours, "little") | int.from_bytes(theirs, "little")
             self._parts[number] = bytearray(merged.to_bytes(_PART_BYTES, "little"))
+
+    def without(self, other: VidBitmap) -> VidBitmap:
+        """The members that ``other`` does not have."""
+        rest = VidBitmap()
+        for number, ours in self._parts.items():
+            theirs = other._parts.get(number, _EMPTY)
+            if ours != theirs and (bits := int.from_bytes(ours, "little") & ~int.from_bytes(theirs, "little")):
+                rest._parts[number] = bytearray(bits.to_bytes(_PART_BYTES, "little"))
+        return rest
 
     def copy(self) -> VidBitmap:
         """An independent set with the same members."""

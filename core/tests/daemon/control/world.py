@@ -299,6 +299,10 @@ class Recorder:
     def resumed(self):
         pass
 
+    def whole(self):
+        """These nodes have no inventory, so they spend no vids."""
+        return False
+
     def volume_deleted(self):
         pass
 

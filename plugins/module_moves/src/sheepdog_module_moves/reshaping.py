@@ -279,7 +279,16 @@ class Reshaping(Kind):
                 parent = table.get(known.parent_vid)
                 if parent is None or not parent.deleted:
                     break
-                if not known.anchor and (await self._catalog.stored_header(known.vid)).snap_id <= 1:
+                if not known.anchor and await self._is_cloned_from(known.vid, parent.vid):
                     break
                 known = parent
         return frozenset(found)
+
+    async def _is_cloned_from(self, vid: int, ancestor: int) -> bool:
+        """Whether a clone was made between the two. The volume table skips the spent vids in between."""
+        header = await self._catalog.stored_header(vid)
+        while header.snap_id > 1 and header.parent_vdi_id not in (ancestor, 0):
+            header, child = await self._catalog.stored_header(header.parent_vdi_id), header
+            if header.snap_id >= child.snap_id:  # a clone whose name had snapshots already
+                return True
+        return header.snap_id <= 1

@@ -41,6 +41,7 @@ FILE = "index.db"
 LOG, SHARED_MEMORY = "-wal", "-shm"  # suffixes of SQLite's files; only earlier releases made the second
 ROWS_AT_ONCE = 64  # of one statement
 PAGE_ROWS = 4096  # of one query in a long listing
+WAL_PAGES = 256  # SQLite copies its log into the file at this size, and never shrinks the log
 
 LAYOUT_PAGE_ROWS = 1024  # of one query that returns whole layouts
 
@@ -106,6 +107,7 @@ class Index:
                 one.execute("PRAGMA user_version").fetchall()  # opens the log
                 connections.append(one)
             connections[0].execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+            connections[0].execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES}").fetchall()
             connections[0].execute("PRAGMA wal_checkpoint").fetchall()
             opened.pop_all()
         return connections

@@ -51,10 +51,7 @@ class VolumeHeaders:
         """
         if len(request.variant or b"") < VID_RANGE.size:
             raise InvalidParameters("no range of volumes is named")
-        vdis = self._state.vdis
-        vids = [
-            vid for vid in vdis.in_use.within(*VID_RANGE.unpack_from(request.variant or b"")) if vid not in vdis.deleted
-        ]
+        vids = list(self._state.vdis.existing().within(*VID_RANGE.unpack_from(request.variant or b"")))
         if len(vids) * VOLUME_HEADER.size > min(request.data_length, BODY_BYTES_MAX):
             return Response(Result.BUFFER_SMALL)
         return Response(body=b"".join(await self._collect(vids)))

@@ -236,7 +236,7 @@ class ClusterOverview(Overview):
         if self._readable.epoch == state.epoch and now < self._readable.until:
             return self._readable.unread
         vdis = state.vdis
-        vids = [vid for vid in vdis.in_use if vid not in vdis.deleted and vid not in vdis.half_done]
+        vids = [vid for vid in vdis.existing() if vid not in vdis.half_done]
         with anyio.fail_after(STALL_S + HEADER_S * len(vids)):
             readable = await self._headers.read(vids)
         silent = []

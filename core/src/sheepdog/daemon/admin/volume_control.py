@@ -61,7 +61,7 @@ class VolumeControl:
     async def list_vdis(self) -> Sequence[ListedVdi]:
         """Every volume and snapshot that is not deleted, ordered by vid. One whose inode cannot be read is left out."""
         vdis = self._state.vdis
-        vids = [vid for vid in vdis.in_use if vid not in vdis.deleted]
+        vids = list(vdis.existing())
         known = await self._headers.read([vid for vid in vids if vid not in vdis.half_done])
         found = []
         for vid in vids:

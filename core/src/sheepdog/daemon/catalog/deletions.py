@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -98,6 +98,8 @@ class Deletions(Kind):
         self._returned = ReturnedReferences(state, sequencer, objects, half_done)
         self._returning = anyio.Lock()
         self._clearing: set[int] = set()  # the deleted volumes that have returned their references
+        self.on_ended: list[Callable[[], None]] = []
+        """Are called on every member when the objects of a volume have been freed."""
         sequencer.register(SEARCHED, self._apply_searched)
         membership.extra("going", self._export, self._restore)
         membership.on_left(self._member_left)
@@ -140,7 +142,13 @@ class Deletions(Kind):
     def _may_hold_objects(self, vid: int) -> bool:
         """After an outage, that is true of every deleted vid until the search has read its inode."""
         table = self._state.vdis
-        return vid in table.going or (self._unsearched and vid in table.deleted and vid not in self._freed_since)
+        unknown = self._unsearched and vid in table.deleted and vid not in self._freed_since and vid not in table.spent
+        return vid in table.going or unknown
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether deletions that an outage has interrupted may not have been resumed yet."""
+        return self._unsearched
 
     def freed(self) -> tuple[int, int]:
         """Objects that this sheep has freed of the deleted volumes that it frees now, and how many they had."""
@@ -180,6 +188,8 @@ class Deletions(Kind):
         if self._unsearched:
             self._freed_since.add(vid)
         self._wake_waiters()
+        for hook in self.on_ended:
+            hook()
 
     def _wake_waiters(self) -> None:
         ended, self._ended = self._ended, anyio.Event()
@@ -294,7 +304,8 @@ class Deletions(Kind):
 
     async def _search(self) -> None:
         """Resumes the deletions that a stop of all sheep has interrupted."""
-        for vid in list(self._state.vdis.deleted):
+        picture = self._state.vdis.picture()
+        for vid in picture.unspent(picture.deleted):
             try:
                 header = await self._header(vid)
             except ObjectNotFound:

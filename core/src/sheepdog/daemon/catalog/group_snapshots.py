@@ -88,7 +88,7 @@ class GroupSnapshots:
         for frozen, child in twins:
             number: int | None = child.vdi_id
             while number in taken:
-                number = self._vdis.state.vdis.in_use.first_clear(number + 1)
+                number = self._vdis.state.vdis.first_free(number + 1)
             if number is None:
                 raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
             taken.add(number)

@@ -1,7 +1,7 @@
 """Finds the vid that a working volume has now, for a node that may have missed any number of its snapshots.
 
 A snapshot gives the volume a new vid, which is a child of the old one and has the next snapshot id. A rollback, a clone
-and another volume of the same name are not such a step. The inode of a deleted snapshot keeps its parent and its id.
+and another volume of the same name are not such a step. A deleted snapshot keeps its parent and its id.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TypeAlias
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import VdiNotFound
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.spent_ids import SpentIds
 
 Read: TypeAlias = Callable[[int], Awaitable[InodeHeader]]
 Find: TypeAlias = Callable[[bytes], Awaitable[tuple[int, InodeHeader]]]
@@ -41,7 +42,15 @@ async def _first_living(vid: int, table: VdiTable, read: Read) -> tuple[int, Ino
         number, header = candidates.pop()
         if not header.is_deleted and number not in table.deleted:
             return number, header
-        for child in sorted(table.children(number)):
-            if table.may_live_on(child) and (its := await read(child)).snap_id == header.snap_id + 1 > 1:
+        for child in [one for one in sorted(table.children(table.spent.unspent(number))) if table.may_live_on(one)]:
+            if _continues(its := await read(child), number, header.snap_id, table.spent):
                 candidates.append((child, its))
     raise VdiNotFound(f"vid={vid:x} was deleted")
+
+
+def _continues(header: InodeHeader, vid: int, snap_id: int, spent: SpentIds) -> bool:
+    """Whether only snapshots lead from that vid to the header. The vids in between are spent."""
+    parent, expected = header.parent_vdi_id, header.snap_id - 1
+    while parent != vid and (between := spent.get(parent)) is not None and between.snap_id == expected:
+        parent, expected = between.parent, expected - 1
+    return parent == vid and expected == snap_id > 0

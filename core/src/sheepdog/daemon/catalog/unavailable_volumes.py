@@ -21,6 +21,8 @@ from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.features import Feature
+from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.health import AbsentVdi
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
@@ -79,22 +81,26 @@ async def find_volume(
         vdis.learn(vid, found)
         return found
 
-    steps = lookup(
-        name,
-        tag,
-        snap_id,
-        in_use=vdis.in_use,
-        deleted=vdis.deleted,
-        recycle=bool(state.flags & ClusterFlag.RECYCLE_VID),
-        strays=vdis.strays.get(name, ()),
-    )
-    try:
-        vid = next(steps)
-        while True:
-            at_hand = known.get(vid)
-            vid = steps.send(await header(vid) if at_hand is None else at_hand)
-    except StopIteration as stop:
-        result: LookupResult = stop.value
+    async def search(strays: Sequence[int]) -> LookupResult:
+        steps = lookup(name, tag, snap_id, in_use=vdis.in_use, deleted=vdis.deleted, recycle=recycle, strays=strays)
+        try:
+            vid = next(steps)
+            while True:
+                at_hand = known.get(vid)
+                vid = steps.send(await header(vid) if at_hand is None else at_hand)
+        except StopIteration as stop:
+            found: LookupResult = stop.value
+            return found
+
+    recycle, strays = bool(state.flags & ClusterFlag.RECYCLE_VID), vdis.strays.get(name, ())
+    result = await search(strays)
+    doubtful = result.outcome is not LookupOutcome.FOUND or vdis.first_free(result.free) != result.free
+    if doubtful and result.free and not recycle and Feature.SPENT_IDS in state.features.on:
+        # If the cluster has lost its record of spent vids, the run of this name has gaps.
+        run = range(vdi_hash(name) or 1, result.free)
+        if beyond := {one.vid for one in vdis.named(name) if one.vid not in run}.difference(strays):
+            result = await search((*strays, *sorted(beyond)))
+            result = replace(result, free=vdis.first_free(result.free) or vdis.first_free(1) or 0)
     if result.outcome is LookupOutcome.FOUND:
         return replace(result, unreadable=unread.get(result.vid))
     if tag and unread:

@@ -18,10 +18,11 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
-from sheepdog.errors import ProtocolError
+from sheepdog.errors import ProtocolError, RequestError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -154,6 +155,8 @@ class VdiSteps:
     async def _apply_added(self, fields: Fields, sender: NodeId) -> None:
         old = messages.integer(fields, "old")
         state = messages.unpack_state(fields.get("state"))
+        if state.vid in self._state.vdis.spent:  # the nodes would remove its objects
+            raise RequestError(f"vid={state.vid:x} was deleted, and cannot be used again", result=Result.VDI_EXIST)
         if old and old != state.vid:
             self.retire(old)
         self._names.forget(state.vid)

@@ -3,6 +3,8 @@
 After an outage, the members read the volumes from their inodes. If the only inodes of a volume are on absent hosts, its
 name and vid would be given to another one. And the inode learns of a new redundancy later than the shards do. So every
 member writes the rows of the vids that a command has changed, and the cluster adds the rows to the inodes at its start.
+
+The rows of the spent vids (``catalog.spending``) are their only record. They overrule any inode.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
-from sheepdog.model.settings import VID
+from sheepdog.model.settings import SPENT, VID
+from sheepdog.model.spent_ids import SpentIds
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.settings_view import Edit
 
@@ -54,6 +57,7 @@ class VidRows:
         self._state = state
         self._settings = settings
         settings.recorded.append(self)
+        settings.follow(SPENT, self._spent_changed)
         membership.extra("vid_rows", lambda: sorted(state.vdis.touched) if self._in_force else None, self._restore)
 
     @property
@@ -69,6 +73,14 @@ class VidRows:
                 continue  # its name has not been read yet
             if text != self._settings.text(VID, key):
                 yield VID, key, text
+        table = self._state.vdis
+        pages, table.touched_pages = table.touched_pages, set()
+        yield from ((SPENT, *table.spent.row(number)) for number in sorted(pages))
+
+    def _spent_changed(self, key: bytes | None) -> None:
+        """A copy of the metadata has come into force, at a join or after an outage."""
+        if key is None and (rows := self._settings.of(SPENT)):
+            self._state.vdis.restore_spent(SpentIds.of_rows({key: row.text or "" for key, row in rows.items()}))
 
     def resume(self) -> None:
         table = self._state.vdis

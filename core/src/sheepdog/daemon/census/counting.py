@@ -8,7 +8,7 @@ different moments of a recovery. So a finding counts only if two consecutive rou
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -65,6 +65,7 @@ class Counting:
     _ring_of: Callable[[int], Awaitable[Ring | None]]
     _executor: Executor
     _clock: Clock
+    _pending_spent: Callable[[], Container[int]]  # see ``MetadataPort``
 
     def __post_init__(self) -> None:
         self._rings: dict[int, Ring | None] = {}
@@ -158,10 +159,10 @@ class Counting:
 
     async def _read_maps(self, suspects: set[int]) -> None:
         table, began = self._state.vdis, self._clock.monotonic()
-        half_done = set(table.half_done)
+        half_done, spent = set(table.half_done), self._pending_spent()
         rows: dict[int, list[int]] = {}
         for vid, root in (await self._executor.run(partial(families, table.picture()))).items():
-            if vid not in half_done and self._exists(vid):
+            if vid not in half_done and vid not in spent and self._exists(vid):
                 rows.setdefault(root, []).append(vid)
         self._families = {root: self._families.get(root) or Family(self._executor) for root in rows}
         self.tallies = {root: tally for root, tally in self.tallies.items() if root in rows}

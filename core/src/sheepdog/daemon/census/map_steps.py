@@ -26,7 +26,7 @@ def families(picture: VdiPicture) -> dict[int, int]:
     children: dict[int, list[int]] = {}
     for state in picture.states():
         children.setdefault(state.parent_vid, []).append(state.vid)
-    living = set(picture.in_use) - set(picture.deleted)
+    living = set(picture.in_use.without(picture.deleted))
     found = {}
     for root in (*children.pop(0, ()), *sorted(children.keys() - picture.known.keys())):
         stack = [root]

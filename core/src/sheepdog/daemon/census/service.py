@@ -207,7 +207,8 @@ class Censuses:
         state = self._state
         if self._counting is None or self._counting[0] != state.ctime:
             members = Members(self.ask, f"{state.me.id.text} {self._begun}")
-            counting = Counting(state, members, self._membership.epoch_ring, self._backend.executor, self._clock)
+            ring_of, spent = self._membership.epoch_ring, self._membership.metadata.pending_spent
+            counting = Counting(state, members, ring_of, self._backend.executor, self._clock, spent)
             self._counting = state.ctime, counting
         return self._counting[1]
 

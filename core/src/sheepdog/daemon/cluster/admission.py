@@ -7,7 +7,7 @@ the joiner has one, so it does not matter which of them dies. Only the member th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -123,6 +123,10 @@ class MetadataPort:
     def is_current(self) -> bool:
         """Whether the members of the waiting cluster are known to have all that was acknowledged in its last epoch."""
         return True
+
+    def pending_spent(self) -> Container[int]:
+        """The vids that are spent in the copy with which the waiting cluster would start. The table lacks that."""
+        return ()
 
     async def migrate(self) -> None:
         """The feature ``metadata`` has just been switched on, and this sheep's copy has the new form."""
@@ -271,8 +275,8 @@ class Transfer(ClusterFacts):
                     for member in self.members
                 ],
                 "vdis": [messages.pack_state(state) for state in states],
-                "used": [vid for vid in self.vdis.in_use if vid not in known],
-                "deleted": [vid for vid in self.vdis.deleted if vid not in known],
+                "used": [vid for vid in self.vdis.unspent(self.vdis.in_use) if vid not in known],
+                "deleted": [vid for vid in self.vdis.unspent(self.vdis.deleted) if vid not in known],
                 "free": [vid for vid in sorted(known) if vid not in self.vdis.in_use],
                 "claims": self.claims,
                 "extras": self.extras,

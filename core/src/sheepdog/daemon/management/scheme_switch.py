@@ -69,7 +69,7 @@ class SchemeSwitch:
         """
         table = self._state.vdis
         await self._record(vids)
-        others = sorted(vid for vid in vids if _redundancy(table, vid) != wanted)
+        others = sorted(vid for vid in vids if vid not in table.spent and _redundancy(table, vid) != wanted)
         coded = [vid for vid in others if wanted.policy and _redundancy(table, vid).policy]
         between = replicas_between((_redundancy(table, vid) for vid in coded), wanted)
         async with self._turn:
@@ -127,7 +127,7 @@ class SchemeSwitch:
 
     def _width(self, vids: Sequence[int]) -> int:
         """How many members count each object."""
-        return _redundancy(self._state.vdis, vids[0]).copies if vids else 1
+        return next((known.copies for known in map(self._state.vdis.get, vids) if known is not None), 1)
 
     async def _ask(self, node: NodeId, command: commands.Stage) -> Fields:
         if node == self._state.me.id and self._staging is not None:
@@ -182,6 +182,8 @@ class SchemeSwitch:
     async def _outdated(self, vid: int) -> tuple[InodeHeader, bytes, bytes] | None:
         """The header, its anchor record and the bytes to write, unless the inode has them already."""
         stored = bytes(await self._vdis.objects.read(inode_oid(vid), 0, RECORD_END))
+        if vid in self._state.vdis.spent:
+            return None
         copies, policy, *_ = self._state.vdis.schemes[vid]
         header = replace(InodeHeader.unpack(stored), nr_copies=copies, copy_policy=policy)
         fields, record = header.pack()[COPY_POLICY_OFFSET : COPY_POLICY_OFFSET + 3], self._state.anchor_record(vid)

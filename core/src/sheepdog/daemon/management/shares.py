@@ -115,7 +115,7 @@ class Shares:
 
     def _record(self, scope: Scope) -> tuple[int, dict[str, int]]:
         """The ids that the scope has taken, and the limits that it has kept."""
-        fields = json.loads(self._settings.text(TENANT_SHARE, _key(scope)) or "{}")
+        fields = json.loads(self._settings.text(TENANT_SHARE, scope_key(scope)) or "{}")
         return fields.get("ids", 0), fields.get("kept", {})
 
     def limits(self, token: Token) -> dict[str, int]:
@@ -152,7 +152,7 @@ class Shares:
 
     async def _register(self, scope: Scope) -> None:
         """Gives the scope its row. One that has more than half of a default already may grow to twice its size."""
-        if _key(scope) in self._settings.of(TENANT_SHARE):
+        if scope_key(scope) in self._settings.of(TENANT_SHARE):
             return
         held = (await self.count(scope)).held
         kept = {key: 2 * count for key, count in held.items() if 2 * count > shares.DEFAULTS[key]}
@@ -172,7 +172,7 @@ class Shares:
         await self._check(token, {VOLUMES: volumes, SNAPSHOTS: snapshots, JOBS: jobs})
         if not ids:
             return []
-        if len(self._vdis.state.vdis) + ids > TENANTS_IDS_MAX:
+        if self._vdis.state.vdis.ids_used + ids > TENANTS_IDS_MAX:
             raise QuotaExceeded("the remaining volume ids of the cluster are reserved for the operator")
         if self._vdis.state.flags & ClusterFlag.RECYCLE_VID:
             return []
@@ -261,9 +261,10 @@ class Shares:
                 await checkpoint()
 
 
-def _key(scope: Scope) -> bytes:
+def scope_key(scope: Scope) -> bytes:
+    """The name of the scope's rows."""
     return hashlib.sha256(scope.key.encode()).hexdigest()[:32].encode()
 
 
 def _row(scope: Scope, ids: int, kept: Mapping[str, int]) -> Change:
-    return Change(TENANT_SHARE, _key(scope), json.dumps({"ids": ids, "kept": kept}, separators=(",", ":")))
+    return Change(TENANT_SHARE, scope_key(scope), json.dumps({"ids": ids, "kept": kept}, separators=(",", ":")))

@@ -174,6 +174,10 @@ class OrderedSettings:
         starts, epoch = self._rows.position.starts, self._state.epoch
         return any(intact and one.starts >= starts and one.epoch >= epoch for one, intact, _ in self._offers())
 
+    def pending(self, subject: str) -> dict[bytes, str]:
+        """The texts in the copy with which the waiting cluster would start; none once a copy is in force."""
+        return {} if self.in_force else self._rows.texts(subject)
+
     def _member_left(self, node: NodeId) -> None:
         self._arriving.pop(node, None)
 

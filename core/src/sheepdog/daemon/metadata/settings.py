@@ -43,12 +43,14 @@ from sheepdog.model.settings import (
     RENAMING,
     RUN,
     SCHEDULE,
+    SPENT,
     TENANT_BYTES,
     TEXT_BYTES_MAX,
     TOTAL_BYTES_MAX,
     Change,
     batches,
 )
+from sheepdog.model.spent_ids import SpentIds
 from sheepdog.toolkit.settings_view import Edit, Key, Setting, Written, size_of
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
@@ -383,6 +385,9 @@ class Settings(MetadataPort):
 
     def is_current(self) -> bool:
         return not self.is_ordered or self._ordered.is_current()
+
+    def pending_spent(self) -> Container[int]:
+        return SpentIds.of_rows(self._ordered.pending(SPENT))
 
     async def begin(self, epoch: int) -> None:
         if self.is_ordered:

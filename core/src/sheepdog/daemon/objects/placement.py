@@ -5,7 +5,7 @@ Every request needs the result, so it is cached for each object until the ring c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import NamedTuple
 
 from sheepdog.contracts.redundancy import RedundancyScheme
@@ -201,6 +201,11 @@ class Placer:
         self._cache[oid] = (made, asked)
         return made
 
+    def forget(self, vids: Set[int]) -> None:
+        """Drops the cached placements of the objects of these volumes."""
+        for oid in [oid for oid in self._cache if oid >> VID_SHIFT & VID_MASK in vids]:
+            del self._cache[oid]
+
     def locator(self, ring: Ring, lowered: Mapping[int, int] | None = None) -> Callable[[int], int | None]:
         """A function that gives the index of this node's shard of an object in that ring, or ``None`` if it has none.
 
@@ -240,4 +245,5 @@ class Placer:
 
     def writable(self, oid: int) -> bool:
         """Data objects of snapshots are read-only."""
-        return bool(oid & TYPE_BITS) or oid >> VID_SHIFT & VID_MASK not in self._state.vdis.snapshots
+        vid, vdis = oid >> VID_SHIFT & VID_MASK, self._state.vdis
+        return bool(oid & TYPE_BITS) or not (vid in vdis.snapshots if vid in vdis.schemes else vdis.readonly(vid))

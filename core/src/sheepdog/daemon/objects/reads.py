@@ -18,8 +18,8 @@ from sheepdog.daemon.requests.peers import Answer, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.model.ids import data_oid, index_of, inode_oid, vid_of
-from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
+from sheepdog.model.ids import INODE_BIT, data_oid, index_of, inode_oid, vid_of
+from sheepdog.model.inode import MAP_ENTRY_BYTES, InodeHeader, map_offset
 from sheepdog.model.overlays import is_overlay
 from sheepdog.wire.extensions import IF_CURRENT
 from sheepdog.wire.header import Response
@@ -86,6 +86,8 @@ class Read(Operation):
         if state.status is not OK or not state.alive():
             gateway.parked.add(self)
             return
+        if self.oid & INODE_BIT and self._of_spent_vid():
+            return
         placement = gateway.placer.placement(self.oid, self.copies)
         if placement.primary is None:
             self.finish(Result.HALT, None)
@@ -109,8 +111,20 @@ class Read(Operation):
             # The reader may have loaded the map before the overlay moved.
             inode, entry = inode_oid(vid_of(self.oid)), map_offset(index_of(self.oid))
             Read(self.gateway, inode, entry, MAP_ENTRY_BYTES, self._entry_read, 0).start()
-        else:
+        elif not (result and self._of_spent_vid()):
             super().ended(epoch, result, data)
+
+    def _of_spent_vid(self) -> bool:
+        """Answers the read of a spent vid's inode with a tombstone, and returns whether it did."""
+        state, vid = self.gateway.state, vid_of(self.oid)
+        if self.oid != inode_oid(vid) or (spent := state.vdis.spent.get(vid)) is None:
+            return False
+        header = InodeHeader(
+            nr_copies=state.copies, copy_policy=state.copy_policy, block_size_shift=state.block_size_shift,
+            snap_id=spent.snap_id, vdi_id=vid, parent_vdi_id=spent.parent, snap_ctime=int(spent.snapshot),
+        )  # fmt: skip
+        self.finish(0, header.pack()[self.offset : self.offset + self.length].ljust(self.length, b"\0"))
+        return True
 
     def _entry_read(self, result: int, entry: Any) -> None:  # Any: the bytes on success
         vid = vid_of(self.oid)

@@ -22,6 +22,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
+from anyio.lowlevel import checkpoint
+
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
@@ -108,6 +110,7 @@ class Recovery:
         delay_s: float = 0.0,
         is_gateway: bool = False,
         logs: Logs = tuple,
+        confirm: Callable[[], Awaitable[None]] = checkpoint,
     ) -> None:
         """Builds the parts of recovery. ``SharedState`` explains the other parameters.
 
@@ -117,6 +120,7 @@ class Recovery:
         :param requests: returns the number of requests from clients and other nodes so far.
         :param delay_s: the grace period of a member that leaves.
         :param logs: as for ``ChangeRecord``.
+        :param confirm: as for ``Sweeper``.
         """
         self._state, self._placer, self._spawn = state, placer, spawn
         self._causes, self._run = causes, run = Causes(), RunState()
@@ -147,7 +151,7 @@ class Recovery:
         self._record = ChangeRecord(state, shards, shared, logs)
         self._marker = marker = StaleMarker(shared, finder.ring)
         self._lister = lister = Lister(shared, finder, lambda *who: gateway().primary.former.met(*who))
-        self.sweeper = Sweeper(shared, self.whole, references, finder, lister)
+        self.sweeper = Sweeper(shared, self.whole, references, finder, lister, confirm)
         purger, crowding = Purger(shared, finder, references, batches), Crowding(shared)
         self._deferral = deferral = Deferral(shared, delay_s)
         self._passes = passes = Passes(shared, missing, batches, marker, crowding, parallel)
@@ -216,6 +220,16 @@ class Recovery:
             self.membership_changed(self._state.ring, False)
         if self.shared.has_disks:
             self.sweeper.soon()
+
+    def vids_spent(self, vids: set[int]) -> None:
+        """See ``interfaces.Recovery``."""
+        self._placer.forget(vids)
+        self.volume_deleted()
+        self.sweeper.hurry()
+
+    async def vids_with_objects(self) -> set[int]:
+        """See ``interfaces.Recovery``."""
+        return await self._lister.vids_with_objects()
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
         """Starts a recovery for the current ring, which replaces a running one."""

@@ -30,13 +30,20 @@ class ReferenceChecker(Part):
     def deleted(self, vid: int) -> bool:
         """Whether the volume is known to be deleted."""
         state = self._state.vdis.get(vid)
-        return state is not None and state.deleted
+        return vid in self._state.vdis.spent if state is None else state.deleted
+
+    def _is_spent(self, oid: int) -> bool:
+        """Whether it is an object of a spent vid. The number in the id of an attribute is not a vid."""
+        return not is_attribute(oid) and vid_of(oid) in self._state.vdis.spent
 
     def heirless(self, oid: int) -> bool:
         """Whether it is a data object or ledger of a deleted volume without existing descendants. Reads nothing.
 
-        A node that was absent during the deletion still has such objects, which must not be recovered.
+        A node that was absent during the deletion still has such objects, which must not be recovered. Neither
+        must any object of a spent vid.
         """
+        if self._is_spent(oid):
+            return True
         if not (is_data(oid) or is_ledger(oid)):
             return False
         vid = vid_of(oid)
@@ -70,11 +77,11 @@ class ReferenceChecker(Part):
         vid = vid_of(oid)
         if self._state.vdis.get(vid) is None:
             # If the cluster reuses vids, an unknown volume was reclaimed.
-            return not self._state.flags & ClusterFlag.RECYCLE_VID
+            return not (self._state.flags & ClusterFlag.RECYCLE_VID or self._is_spent(oid))
         if is_inode(oid):
             return True  # a tombstone keeps its vid in use
         if is_attribute(oid) and self.deleted(vid):  # its vid is the hash of a name, which may still be in use
-            return any(vdi_hash(name) == vid for name in {one.name for one in self._state.vdis.states()} if name)
+            return any(vdi_hash(name) == vid for name in self._state.vdis.names())
         if not is_data(oid):
             return not self.deleted(vid) or (is_ledger(oid) and self._state.vdis.may_live_on(vid))
         past: set[int] = set()

@@ -186,7 +186,7 @@ class DamageWatch:
         """
         assert self._shards is not None, "only a sheep with a store has damage"
         vdis, store = self._state.vdis, self._shards.store
-        vids = [vid for vid in vdis.in_use if vid not in vdis.deleted]
+        vids = list(vdis.existing())
         listed = await self._recovery.listed_elsewhere()
         here = await self._executor.run(lambda: set(store.keys()))
         found: set[int] = set()

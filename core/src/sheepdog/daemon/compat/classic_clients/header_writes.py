@@ -58,7 +58,7 @@ class HeaderWrites:
             offset < BTREE_COUNTER_OFFSET
             and is_inode(oid)
             and not oid & ~(INODE_BIT | VID_MASK << VID_SHIFT)
-            and self._vdis.state.vdis.get(vid_of(oid)) is not None
+            and (self._vdis.state.vdis.get(vid_of(oid)) is not None or vid_of(oid) in self._vdis.state.vdis.spent)
         )
 
     def submit(

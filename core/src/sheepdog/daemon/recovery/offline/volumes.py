@@ -14,6 +14,7 @@ from sheepdog.daemon.catalog.vdi_child import pending_in
 from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.cluster.local_volumes import recorded_state, state_of
 from sheepdog.daemon.metadata import log
+from sheepdog.daemon.metadata.rows import Rows
 from sheepdog.daemon.recovery.offline.ages import Ages
 from sheepdog.daemon.recovery.offline.choice import Chooser
 from sheepdog.daemon.recovery.offline.objects import Merged, decode, merge
@@ -25,7 +26,8 @@ from sheepdog.model.anchors import RECORD_END
 from sheepdog.model.block_maps import read_block_map
 from sheepdog.model.ids import always_replicated, index_of, inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
-from sheepdog.model.settings import CODING, VID
+from sheepdog.model.settings import CODING, SPENT, VID
+from sheepdog.model.spent_ids import SpentIds
 from sheepdog.model.vdi_state import VdiState
 
 PART_BYTES = 16 << 20
@@ -80,17 +82,21 @@ class OfflineVolumes:
         self._rows: dict[int, VdiState] = {}
         self._states: dict[int, VdiState | None] = {}
         self._has_units = False
+        newest = Rows()
         for directory in (source.node.directory for source in reversed(ages.sources) if source.node.ctime):
             with suppress(ConfigError):
                 codings |= unpack_record(directory.read_codings(), ages.ctime)
                 for stored in filter(None, (log.unpack(data, ages.ctime) for data in directory.read_metadata())):
+                    newest = max(newest, stored.rows, key=lambda rows: rows.position.rank)
                     codings |= codings_of_rows(stored.rows.texts(CODING))
                     for row in filter(None, map(unpack_row, stored.rows.texts(VID).values())):
                         self._has_units |= bool(row.unit_shift)
                         if row.revision >= self._rows.get(row.vid, row).revision:
                             self._rows[row.vid] = row
         self._schemes = Schemes(factories, codings)
+        spent = SpentIds.of_rows(newest.texts(SPENT))  # an outdated directory can still have their inodes
         self.oids = {key.oid for node in nodes for key in node.versions}
+        self.oids -= {oid for oid in self.oids if is_inode(oid) and vid_of(oid) in spent}
 
     def volumes(self) -> tuple[list[Volume], list[int]]:
         """The volumes and snapshots that are not deleted, and the vids whose inodes cannot be read."""

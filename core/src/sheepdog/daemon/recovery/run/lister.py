@@ -35,9 +35,9 @@ from sheepdog.daemon.recovery.records.notes import Progress
 from sheepdog.daemon.recovery.records.versions import VERSION
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.fetch import Finder
-from sheepdog.errors import SheepdogError, TransportError
+from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
-from sheepdog.model.ids import is_data, vid_of
+from sheepdog.model.ids import is_data, is_inode, vid_of
 from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
 from sheepdog.model.ordering import PART, in_order
@@ -132,6 +132,22 @@ class Lister(Part):
         if listed is None:
             return await self._executor.run(lambda: [oid for oid, _ in store.keys() if vid_of(oid) in vids])  # noqa: SIM118
         return all_oids({group: bits for group, bits in listed.live.items() if vid_of_group(group) in vids})
+
+    async def own_shards(self, wanted: Callable[[int], bool]) -> list[ShardKey]:
+        """The live shards here whose vid is ``wanted``, in a thin cluster. There are none if the epoch ends first."""
+        listed = await self._inventory(self._state.me.id, self._state.epoch) or Listed()
+        live = {group: bits for group, bits in listed.live.items() if wanted(vid_of_group(group))}
+        keys: list[ShardKey] = []
+        for index, groups in ((REPLICA, live), *listed.live_shards.items()):
+            keys += (ShardKey(oid, index) for oid in all_oids({one: groups[one] for one in live if one in groups}))
+        return keys
+
+    async def vids_with_objects(self) -> set[int]:
+        """See ``interfaces.Recovery``."""
+        listed = await self._lists([node.id for node in self._state.ring.with_disks], self._state.epoch)
+        if listed is None or listed.pages:
+            raise RequestError("a member has not sent its inventory in this epoch", result=Result.AGAIN)
+        return {vid_of_group(group) for group in listed.groups if not is_inode(group << SHIFT)}
 
     def sources(self, old_ring: Ring, *, was_clean: bool) -> tuple[set[NodeId] | None, set[NodeId]]:
         """The arguments for ``others`` after a membership change.

@@ -222,7 +222,7 @@ class StaleMarker(Part):
             return frozenset(key for key in keys if read_tombstone(store, key) is not None)
 
         # If the cluster reuses vids, no tombstone is final.
-        deleted = [] if state.flags & ClusterFlag.RECYCLE_VID else list(state.vdis.deleted)
+        deleted = [] if state.flags & ClusterFlag.RECYCLE_VID else list(state.vdis.tombstones())
         self._final, self._final_epoch = await self._executor.run(find), epoch
         await self.retire(lambda key: None if key in self._final else epoch)
 

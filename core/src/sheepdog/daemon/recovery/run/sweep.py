@@ -20,12 +20,15 @@ These rules protect objects that are in use, or were created again:
 * A block map gains such a reference only when its volume is created, from a parent that already has it. All nodes know
   the child before its map is filled (``vdi.PREPARE``). So if no descendant was added while the maps were read, no
   reference can have been copied to a map that the sweep has missed.
+
+The sweep also removes this node's objects of spent vids: their tombstones, and whatever it had kept during an absence.
+No volume refers to those (``catalog.spending``).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -59,17 +62,24 @@ class Sweeper(Part):
     """Sweeps the objects of one node.
 
     :param _whole: returns whether the current epoch is clean.
+    :param _confirm: returns when all members have stored the metadata that this node has, or raises.
     """
 
     _whole: Callable[[], bool]
     _references: ReferenceChecker
     _finder: Finder
     _lister: Lister
+    _confirm: Callable[[], Awaitable[None]]
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._due = False
         self._running = False
+        self._hurried = anyio.Event()
+
+    def hurry(self) -> None:
+        """Begins the sweep that is scheduled without the delay."""
+        self._hurried.set()
 
     def soon(self) -> None:
         """Schedules a sweep."""
@@ -81,11 +91,13 @@ class Sweeper(Part):
     async def _run(self) -> None:
         try:
             while self._due:
-                await anyio.sleep(DELAY_S)
-                self._due = False
+                with anyio.move_on_after(DELAY_S):
+                    await self._hurried.wait()
+                self._due, self._hurried = False, anyio.Event()
                 try:
                     # No sweep runs during a recovery, whose end schedules another one.
                     if self._whole():
+                        await self._remove_spent()
                         await self.sweep()
                 except StoreDeviceError as error:
                     self._shards.disk_failed(error)
@@ -93,6 +105,21 @@ class Sweeper(Part):
                     logger.warning("cannot search for orphaned objects of deleted volumes: %s", error)
         finally:
             self._running = False
+
+    async def _remove_spent(self) -> None:
+        """Removes the local shards of spent vids. Attributes stay, because the number in their ids is not a vid."""
+        table, ctime = self._state.vdis, self._state.ctime
+        if not table.spent:
+            return
+        keys = await self._lister.own_shards(lambda vid: vid not in table.schemes and vid in table.spent)
+        if keys := [key for key in keys if not is_attribute(key.oid)]:
+            await self._confirm()  # else an outage could leave a cluster that has neither the record nor the inode
+        for first in range(0, len(keys), REMOVALS_MAX):
+            if self._state.vdis is not table or self._state.ctime != ctime or not self._whole():
+                return
+            some = keys[first : first + REMOVALS_MAX]
+            if result := await result_of(self._batcher, partial(self._shards.remove_many, some)):
+                raise RequestError(f"oid={some[0].oid:016x} of a spent vid cannot be removed", result=result)
 
     async def sweep(self) -> int:
         """Removes the orphans that this node has from all their nodes, and returns their number.
