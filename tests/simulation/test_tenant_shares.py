@@ -7,7 +7,7 @@ import trio
 
 from sheepdog.client.management import InvalidParameters, NotPermitted, QuotaExceeded, Rate, Scope, Share
 from sheepdog.model import shares
-from sheepdog.model.settings import REPOSITORY, Change
+from sheepdog.model.settings import ID_USE, REPOSITORY, Change
 
 from .managing import MiB, api, on_cluster, refused, with_token, write
 
@@ -109,6 +109,37 @@ def test_a_large_tenant_keeps_what_it_has(monkeypatch):
         for name in ("t-3", "t-4"):
             await tenant.create_volume(name, MiB)
         await refused(QuotaExceeded, tenant.create_volume("t-5", MiB))
+
+    on_cluster(scenario)
+
+
+def test_the_end_of_the_ids_is_foreseen(monkeypatch):
+    """Health names the days that are left from a year before, on any node, and stops when the rate has fallen."""
+    monkeypatch.setattr("sheepdog.daemon.management.id_use.TENANTS_IDS_MAX", 150)
+
+    async def scenario(simulation, one, two):
+        tenant = await with_token(simulation, "t", prefix="t-", share={"ids": 100})
+        disk, tags = await tenant.create_volume("t-1", MiB), iter(range(100))
+
+        async def week(snapshots):
+            await simulation.nodes[0].sheep.control.id_use.look()
+            for _ in range(snapshots):
+                await tenant.take_snapshot(disk.name, f"s{next(tags)}")
+            for node in simulation.nodes:
+                node.clock.skew_s += 7 * 86_400
+            return await findings(two)
+
+        assert not await week(1)  # 686 days are left
+        assert await week(4) == {
+            ("share", 0): "the token t uses 6 of its 100 volume ids; at the present rate, they run out in 263 days",
+            ("metadata", 1): "the cluster has used 6 of the 150 volume ids that are open to tenants; at the present "
+            "rate, they run out in 252 days",
+        }
+        await week(0)
+        assert not await week(0)
+        await one.revoke_token("t")
+        await week(0)
+        assert not simulation.nodes[1].sheep.control.settings.of(ID_USE)
 
     on_cluster(scenario)
 

@@ -65,6 +65,7 @@ from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
 from sheepdog.daemon.management.details import Details
 from sheepdog.daemon.management.holdings import Holdings
+from sheepdog.daemon.management.id_use import IdUse
 from sheepdog.daemon.management.inheritance import Inheritance
 from sheepdog.daemon.management.job_commands import JobCommands
 from sheepdog.daemon.management.listing import Listing
@@ -308,7 +309,9 @@ class Control:
             self.vdis, self.commands, self._listing, holdings, self.terms, shares, inheritance, data.contents,
             self._services.random,
         )  # fmt: skip
-        self.health.sources.append(TenantFacts(self.vdis, listing, self.terms, shares, rules, clock, self._spawn).facts)
+        self.id_use = IdUse(self.vdis, self.terms, shares, clock)
+        facts = TenantFacts(self.vdis, listing, self.terms, shares, self.id_use, rules, clock, self._spawn)
+        self.health.sources.append(facts.facts)
         status = Status(self.vdis, self.overview, peers)
         add(commands.Describe, self._listing.describe)
         add(commands.List, self._listing.page)

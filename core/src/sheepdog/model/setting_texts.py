@@ -26,6 +26,7 @@ _KEPT_BY_NODES = frozenset(
         settings.RENAMING, settings.RENAMED, settings.FORMER, settings.REVOKED, settings.LOCAL_ACCESS,
         settings.HOST_CERTIFICATES, settings.REMOVED, settings.TENANT_SNAPSHOT, settings.TENANT_ADOPTED,
         *settings.OF_TENANTS_VOLUMES, settings.JOB, settings.HOST, settings.TENANT_SHARE, settings.TENANT_RESTRICTED,
+        settings.ID_USE,
     }
 )  # fmt: skip
 _OF_OUR_MODULES = frozenset(subject for released in RELEASED.values() for subject in released.subjects)

@@ -60,6 +60,7 @@ FLATTENING = "flattening"  # likewise for a clone that is being flattened
 KEY_LOCK = "key-lock"  # the UUID of a LUKS2 header -> a random token of the command that is writing it
 JOB = "job"  # the id of a job -> a ``model.jobs.JobRecord``
 HOST = "host"  # a sheep's address -> a ``model.hosts.HostRow``
+ID_USE = "id-use"  # a digest of a scope, or an empty name for the cluster -> samples (``model.id_forecast``)
 
 # Each node writes these from its own state. They do not count against ``TOTAL_BYTES_MAX``, and no client sets them.
 VID = ".vid"  # a vid, in hexadecimal -> its name, redundancy and placement

@@ -13,6 +13,7 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.jobs.runner import logging_errors
+from sheepdog.daemon.management.id_use import IdUse
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.module_rules import ModuleRules
 from sheepdog.daemon.management.shares import Shares
@@ -35,6 +36,7 @@ class TenantFacts:
     _listing: Listing
     _terms: Terms
     _shares: Shares
+    _id_use: IdUse
     _rules: ModuleRules
     _clock: Clock
     _spawn: Spawn
@@ -58,9 +60,8 @@ class TenantFacts:
         if self._counting is not None:
             with anyio.move_on_after(PATIENCE_S):
                 await self._counting.wait()
-        return {
-            "tenants": {"settings": [settings.size_bytes, settings.bytes_max], "ids": len(state.vdis), **self._found}
-        }
+        ids = {"ids": state.vdis.ids_used, "ids_ending": self._id_use.ending()[:FINDINGS_MAX]}
+        return {"tenants": {"settings": [settings.size_bytes, settings.bytes_max], **ids, **self._found}}
 
     async def _count(self, done: anyio.Event) -> None:
         began = self._clock.monotonic()
