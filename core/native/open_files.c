@@ -157,6 +157,21 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
     return transfer(arguments, count, 0);
 }
 
+static PyObject *is_named(PyObject *module, PyObject *given)
+{
+    (void)module;
+    if (!PyByteArray_Check(given) || PyByteArray_Size(given) <= (Py_ssize_t)sizeof(struct open_file)) {
+        PyErr_SetString(PyExc_TypeError, "an open file is needed");
+        return NULL;
+    }
+    struct open_file *file = (struct open_file *)PyByteArray_AsString(given);
+    int named;
+    Py_BEGIN_ALLOW_THREADS
+    named = has_its_name(file, NULL, 0);
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(named);
+}
+
 struct part {
     struct open_file *file;
     long long offset;
@@ -313,6 +328,7 @@ done:
 
 static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "The identity of the open file; None if transfers cannot be made with it."},
+    {"is_named", is_named, METH_O, "Whether the path still leads to the file."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
     {"read_parts", read_parts, METH_VARARGS, "Whether each (file, offset, begin, end) has filled that range of the buffer."},

@@ -69,32 +69,44 @@ static PyObject *create(PyObject *module, PyObject *arguments)
     return Py_BuildValue("Ni", capsule, ring->fd);
 }
 
-static PyObject *start_read(PyObject *module, PyObject *arguments)
+/* Puts a read into the queue entry for this position, which the kernel does not see yet. */
+static int prepare_read(struct ring *ring, unsigned position, PyObject *read)
 {
-    (void)module;
-    PyObject *capsule;
     int fd;
     Py_buffer view;
     unsigned long long offset, tag;
-    if (!PyArg_ParseTuple(arguments, "Oiw*KK", &capsule, &fd, &view, &offset, &tag))
-        return NULL;
-    struct io_uring_sqe request = {.opcode = IORING_OP_READ, .fd = fd, .off = offset,
-                                   .addr = (uintptr_t)view.buf, .len = view.len, .user_data = tag};
+    if (!PyArg_Parse(read, "(iw*KK)", &fd, &view, &offset, &tag))
+        return 0;
+    unsigned index = position & *FIELD(ring, sq_off.ring_mask);
+    ring->requests[index] = (struct io_uring_sqe){.opcode = IORING_OP_READ, .fd = fd, .off = offset,
+                                                  .addr = (uintptr_t)view.buf, .len = view.len, .user_data = tag};
+    FIELD(ring, sq_off.array)[index] = index;
     PyBuffer_Release(&view);
+    return 1;
+}
+
+/* With one system call for all reads, the kernel also notifies the disk only once. */
+static PyObject *start_reads(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *capsule, *reads;
+    if (!PyArg_ParseTuple(arguments, "OO!", &capsule, &PyTuple_Type, &reads))
+        return NULL;
     struct ring *ring = PyCapsule_GetPointer(capsule, "ring");
     if (ring == NULL)
         return NULL;
-    unsigned tail = *FIELD(ring, sq_off.tail), index = tail & *FIELD(ring, sq_off.ring_mask);
-    ring->requests[index] = request;
-    FIELD(ring, sq_off.array)[index] = index;
-    __atomic_store_n(FIELD(ring, sq_off.tail), tail + 1, __ATOMIC_RELEASE);
-    long taken;
+    unsigned tail = *FIELD(ring, sq_off.tail), count = Py_MIN(PyTuple_Size(reads), (Py_ssize_t)ring->at.sq_entries);
+    for (unsigned i = 0; i < count; i++)
+        if (!prepare_read(ring, tail + i, PyTuple_GetItem(reads, i)))
+            return NULL;
+    __atomic_store_n(FIELD(ring, sq_off.tail), tail + count, __ATOMIC_RELEASE);
     Py_BEGIN_ALLOW_THREADS
-    taken = syscall(SYS_io_uring_enter, ring->fd, 1, 0, 0, NULL, 0);
+    syscall(SYS_io_uring_enter, ring->fd, count, 0, 0, NULL, 0);
     Py_END_ALLOW_THREADS
-    if (taken != 1) /* the kernel reads the queue only during that call, so the request can be withdrawn */
-        *FIELD(ring, sq_off.tail) = tail;
-    return PyBool_FromLong(taken == 1);
+    /* The kernel reads the queue only during that call, so the requests that it has not taken can be withdrawn. */
+    unsigned head = __atomic_load_n(FIELD(ring, sq_off.head), __ATOMIC_ACQUIRE);
+    *FIELD(ring, sq_off.tail) = head;
+    return PyLong_FromUnsignedLong(head - tail);
 }
 
 static PyObject *reap(PyObject *module, PyObject *capsule)
@@ -103,20 +115,24 @@ static PyObject *reap(PyObject *module, PyObject *capsule)
     struct ring *ring = PyCapsule_GetPointer(capsule, "ring");
     if (ring == NULL)
         return NULL;
-    unsigned head = *FIELD(ring, cq_off.head);
-    if (head == __atomic_load_n(FIELD(ring, cq_off.tail), __ATOMIC_ACQUIRE))
-        Py_RETURN_NONE;
-    struct io_uring_cqe *done = (struct io_uring_cqe *)FIELD(ring, cq_off.cqes) + (head & *FIELD(ring, cq_off.ring_mask));
-    PyObject *result = Py_BuildValue("Ki", done->user_data, done->res);
-    if (result != NULL)
-        __atomic_store_n(FIELD(ring, cq_off.head), head + 1, __ATOMIC_RELEASE);
-    return result;
+    unsigned head = *FIELD(ring, cq_off.head), tail = __atomic_load_n(FIELD(ring, cq_off.tail), __ATOMIC_ACQUIRE);
+    const struct io_uring_cqe *completions = (struct io_uring_cqe *)FIELD(ring, cq_off.cqes);
+    PyObject *results = PyList_New(tail - head);
+    for (unsigned i = 0; results != NULL && i < tail - head; i++) {
+        const struct io_uring_cqe *done = &completions[(head + i) & *FIELD(ring, cq_off.ring_mask)];
+        PyObject *result = Py_BuildValue("Ki", done->user_data, done->res);
+        if (result == NULL || PyList_SetItem(results, i, result) < 0)
+            Py_CLEAR(results);
+    }
+    if (results != NULL)
+        __atomic_store_n(FIELD(ring, cq_off.head), tail, __ATOMIC_RELEASE);
+    return results;
 }
 
 static PyMethodDef functions[] = {
     {"create", create, METH_VARARGS, "A ring with so many entries, and a descriptor that is readable after a completion."},
-    {"start_read", start_read, METH_VARARGS, "Whether the kernel has started the read."},
-    {"reap", reap, METH_O, "The tag and the result of the oldest completion, or None."},
+    {"start_reads", start_reads, METH_VARARGS, "How many of the (fd, buffer, offset, tag) the kernel has started, in order."},
+    {"reap", reap, METH_O, "The tag and the result of each completion."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -125,7 +125,8 @@ def test_read_meets_a_new_epoch(node, monkeypatch):
     """A shard that may have become outdated while the read waited is not served."""
     get(node.store, KEYS[0])  # opens its pack
     monkeypatch.setattr(node.packs, "try_read_into", Mock(return_value=None))
-    node.shards._ring = Mock(start_read=lambda *call: node.submit(int, lambda *_: call[-1](BLOCK)) or True)
+    monkeypatch.setattr(node.store, "locate", None)
+    node.shards._ring = Mock(read=lambda _, done: node.submit(int, lambda *_: done(True)) or True)
     answers = node.ask(node.shards.read, [(KEYS[0], BLOCK, BLOCK)], lambda: setattr(node.shards, "gate", bool))
 
     assert answers == [(Result.NETWORK_ERROR, None)]

@@ -21,7 +21,7 @@ What no release can promise:
   torn as well, nothing tells which of the two has the acknowledged write.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
-drawn without limit); io_uring and splicing.
+drawn without limit); splicing.
 """
 
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S

@@ -57,6 +57,8 @@ _PROBE: Final = memoryview(bytes(range(251)) * 33)[: 2 * BLOCK_BYTES]
 if _in_c is not None and sums_of(_PROBE) != sums_by_xxhash(_PROBE):
     _in_c = None  # a miscompiled extension would make all data look corrupt
 IN_C: Final = _in_c is not None  # the extension is used
+packed_sums_of: Final[Callable[[Buffer], bytes]] = _in_c or (lambda blocks: sums_of(memoryview(blocks)).tobytes())
+"""The bytes of ``sums_of``."""
 
 
 def all_known(sums: array[int]) -> bool:

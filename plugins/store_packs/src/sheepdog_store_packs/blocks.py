@@ -62,6 +62,10 @@ class Blocks:
                 sums[block - first] = value
         return sums
 
+    def has_unsaved(self, slot: int) -> bool:
+        """Whether the side file may lack checksums of applied changes of the slot."""
+        return slot in self._sums or slot in self._saving
+
     # ---- changes
 
     def add(self, change: BlockChange) -> None:

@@ -164,6 +164,11 @@ class SideFiles:
         sums.frombytes(raw)
         return sums
 
+    def locate(self, address: int, count: int) -> tuple[Ticket, bytearray, int] | None:
+        """The file, a buffer and the offset with which to read the checksums of ``count`` blocks, if it is open."""
+        file = self._open.get(address >> 32)
+        return None if file is None else (file, bytearray(4 * count), position_of(address))
+
     # ---- writes
 
     def reserve(self, pack: int, length: int) -> None:

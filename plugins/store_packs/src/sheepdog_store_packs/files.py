@@ -319,6 +319,11 @@ class PackFiles:
         """As ``file``, for the event loop. Opening a file may read its directory or its inode from the disk."""
         return self._open.get(pack)
 
+    def file_to_read(self, pack: int) -> Ticket | None:
+        """As ``file_if_open``, if reads may use the page cache, and the pack's name still leads to the file."""
+        file = self._open.get(pack)
+        return file if file and self._nowait and native_io.is_named(file) else None
+
     def close_idle(self) -> None:
         self._open.clear()
         self.side.close_idle()

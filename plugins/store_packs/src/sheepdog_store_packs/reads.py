@@ -26,7 +26,7 @@ from sheepdog.api import (
 )
 from sheepdog_store_packs import reading, verifying
 from sheepdog_store_packs.checksums import UNKNOWN, are_known, checksums_of_zeros
-from sheepdog_store_packs.constants import OFFSET_MASK, block_count
+from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, OFFSET_MASK, block_count
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.disks import Found, PackDisks
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, byte_ranges, marked_runs
@@ -136,6 +136,35 @@ class PackedReads(ChecksummedStore, DirectFiles):
             return None
         file = disk.files.file_if_open(slot >> 32)
         return None if file is None else (file, (slot & OFFSET_MASK) + offset)
+
+    def locate(
+        self, key: ShardKey, offset: int, length: int
+    ) -> tuple[tuple[tuple[Ticket, bytearray, int], ...], bytearray, bytearray] | None:
+        # No change has to be excluded while core reads. Data that has the checksums of this moment, or later ones, is
+        # the content of that time, and freed blocks have no checksums.
+        name = (key[0], key[1], LIVE)
+        for disk in self._disks.open:
+            if (layout := disk.try_find(name)) is not None:
+                break
+        else:
+            return None
+        if (offset | length) & INSIDE or not 0 < length <= layout.size - offset:
+            return None
+        first, end, layers = offset >> 12, offset + length >> 12, layout.layers
+        layer = layers[first]
+        if layer == HOLE or (length > BLOCK_BYTES and layers.count(layer, first, end) < end - first):
+            return None
+        slot = layout.slots[layer]
+        if slot in disk.blocks.unapplied or (file := disk.files.file_to_read(slot >> 32)) is None:
+            return None
+        data = bytearray(length)
+        read = file, data, (slot & OFFSET_MASK) + offset
+        if disk.blocks.has_unsaved(slot):
+            if (known := disk.blocks.checksums(slot, first, end, (), wait=False)) is None:
+                return None
+            return (read,), data, bytearray(known)
+        side = disk.files.side.locate(slot + offset, end - first)
+        return None if side is None else ((read, side), data, side[1])
 
     def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
         return CLOSED

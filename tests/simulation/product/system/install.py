@@ -113,7 +113,7 @@ def _replacements(seed):
     if find_spec("sheepdog.daemon.runtime._ring") is not None:
         from sheepdog.daemon.runtime import _ring
 
-        calls[_ring] = {"create": _unsupported}
+        calls[_ring] = {function.__name__: function for function in native.RING}
     yield from ((owner, name, new) for owner, names in calls.items() for name, new in names.items())
 
 

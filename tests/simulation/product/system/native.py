@@ -1,9 +1,11 @@
 """The system calls that the product makes in C, by ctypes or in its own extensions, on the simulated files."""
 
 import ctypes
+import errno
 import os
 
-from . import files
+from . import files, sockets
+from .kernel import kernel, sleep
 
 
 def _with_errno(function):
@@ -49,6 +51,10 @@ def _named(file, size=0):
         return None
 
 
+def is_named(file):
+    return _named(file) is not None
+
+
 def _fills(file, buffer, offset):
     try:
         return files.preadv(file.fd, (buffer,), offset) == len(buffer)
@@ -84,4 +90,49 @@ def write_pieces(number, data, offset, piece):
         return 0
 
 
-OPEN_FILES = (identify, read_cached, write_cached, read_parts, write_parts, write_pieces)
+OPEN_FILES = (identify, is_named, read_cached, write_cached, read_parts, write_parts, write_pieces)
+
+
+# ---- core/native/ring.c
+
+WITHOUT_RING = 0.25  # of the processes
+READ_S_MAX = 0.0005
+
+
+class _Ring:
+    def __init__(self):
+        self.completions = []
+        self.readable, self.writable = sockets.socketpair()
+
+    def read(self, number, buffer, offset, tag):
+        """Each read has its own thread, so they end in any order, and a disk that hangs stops nothing else."""
+        if not files.is_cached():
+            sleep(kernel.random.uniform(0, READ_S_MAX))
+        try:
+            result = files.preadv(number, (buffer,), offset)
+        except OSError as error:
+            result = -error.errno
+        self.completions.append((tag, result))
+        self.writable.send(b"\0")
+
+
+def create(entries):
+    if kernel.random.random() < WITHOUT_RING:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+    ring = _Ring()
+    return ring, ring.readable.fileno()
+
+
+def start_reads(ring, reads):
+    for read in reads:
+        kernel.current.process.spawn(ring.read, *read)
+    return len(reads)
+
+
+def reap(ring):
+    ring.readable.endpoint.received.clear()
+    completions, ring.completions = ring.completions, []
+    return completions
+
+
+RING = (create, start_reads, reap)

@@ -4,22 +4,43 @@ A worker thread needs the interpreter before and after its system call, so each 
 A ring needs none. It is optional: it takes the C extension, asyncio, and Linux 5.12 or later with io_uring permitted,
 which container runtimes often forbid. Every caller can also do its work on a worker thread.
 
+The reads of one pass start together. Notifying the disk costs as much as the rest of a small read, above all in a
+virtual machine, and they then share that.
+
 Durable writes stay on worker threads. The kernel hands them to a thread of its own, so a ring saves less than a tenth.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
+from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.toolkit.filestore.open_files import Ticket
 
 logger = logging.getLogger(__name__)
 
 ENTRIES = 256  # transfers in flight; further ones are left to worker threads
+PARTS_MAX = 2  # of one transfer
+
+Part: TypeAlias = tuple[Ticket, bytearray | memoryview, int]
+"""A file, the buffer to fill, and the offset in the file."""
+
+
+class _Transfer:
+    """Reads that end together. It keeps their files open and their buffers alive."""
+
+    __slots__ = ("began_s", "done", "left", "missing_bytes", "parts")
+
+    began_s: float
+    done: Callable[[bool], None]
+    left: int  # parts that have not ended
+    missing_bytes: int  # an error adds to them
+    parts: Sequence[Part]
 
 
 class Ring:
@@ -33,64 +54,86 @@ class Ring:
         """
         from sheepdog.daemon.runtime import _ring
 
-        self._start_read, self._reap = _ring.start_read, _ring.reap
-        self._ring, self._fd = _ring.create(ENTRIES)
+        self._start_reads, self._reap = _ring.start_reads, _ring.reap
+        self._ring, self._fd = _ring.create(ENTRIES * PARTS_MAX)
         self._loop, self._idle = loop, idle
-        self._tags = itertools.count()
-        self.in_flight: dict[int, tuple[float, Callable[[int], None], memoryview]] = {}
-        """Start time, callback and buffer of each transfer, the oldest first."""
-        self._given_up: dict[int, memoryview] = {}
+        self._tag = 0
+        self.batcher = Batcher()
+        """Reads start at the end of its passes, and the callbacks of those that end together are one pass."""
+        self.in_flight: dict[int, _Transfer] = {}
+        """By tag, the oldest first."""
+        self._unstarted: list[tuple[int, bytearray | memoryview, int, int]] = []
+        self._pass_began_s = 0.0
+        self._given_up: dict[int, _Transfer] = {}
         loop.add_reader(self._fd, self._deliver)
 
-    def start_read(self, fd: int, buffer: memoryview, offset: int, done: Callable[[int], None]) -> bool:
-        """Starts a read; ``False`` if the ring cannot take it. The kernel keeps the file open meanwhile.
+    def read(self, parts: Sequence[Part], done: Callable[[bool], None]) -> bool:
+        """Reads up to ``PARTS_MAX`` parts; ``False`` if the ring cannot take them.
 
-        ``done`` is called later with the number of bytes, or with the negated ``errno``.
+        ``done`` learns whether all buffers are full. If not, the kernel may still write to them.
         """
-        tag = next(self._tags)
-        if (
-            self._given_up
-            or len(self.in_flight) >= ENTRIES
-            or not self._start_read(self._ring, fd, buffer, offset, tag)
-        ):
+        if self._given_up or len(self.in_flight) >= ENTRIES or self._ring is None:
             return False
-        self.in_flight[tag] = SystemClock.monotonic(), done, buffer
+        unstarted = self._unstarted
+        if is_first := not unstarted:
+            self._pass_began_s = SystemClock.monotonic()
+        tag = self._tag = self._tag + 1
+        transfer = self.in_flight[tag] = _Transfer()
+        transfer.began_s, transfer.done, transfer.parts = self._pass_began_s, done, parts
+        transfer.left = transfer.missing_bytes = 0
+        for file, buffer, offset in parts:
+            unstarted.append((file.fd, buffer, offset, tag))
+            transfer.left += 1
+            transfer.missing_bytes += len(buffer)
+        if is_first:
+            self.batcher.defer(self._start)
         return True
+
+    def _start(self) -> None:
+        reads, self._unstarted = tuple(self._unstarted), []
+        if self._ring is not None and (count := self._start_reads(self._ring, reads)) < len(reads):
+            self._end([(tag, 0) for *_, tag in reads[count:]])
 
     def oldest_start_s(self) -> list[float]:
         """When the oldest transfer began, if there is one."""
-        return [transfer[0] for transfer in itertools.islice(self.in_flight.values(), 1)]
+        return [transfer.began_s for transfer in itertools.islice(self.in_flight.values(), 1)]
 
     def abandon(self) -> None:
-        """Ends the transfers in flight with EIO. Their buffers are kept until the kernel has finished with them."""
+        """Ends the transfers in flight as failed. Their buffers are kept until the kernel has finished with them."""
         transfers, self.in_flight = self.in_flight, {}
-        for tag, (_, done, buffer) in transfers.items():
-            self._given_up[tag] = buffer
-            done(-errno.EIO)
+        self._given_up |= transfers
+        for transfer in transfers.values():
+            transfer.done(False)
 
     def close(self) -> None:
         """No callback follows. Buffers that the kernel may still use are never freed."""
         self._loop.remove_reader(self._fd)
-        _abandoned.extend(buffer for _, _, buffer in self.in_flight.values())
-        _abandoned.extend(self._given_up.values())
+        for transfer in (*self.in_flight.values(), *self._given_up.values()):
+            _abandoned.extend(buffer for _, buffer, _ in transfer.parts)
         self.in_flight.clear()
         self._ring = None
 
     def _deliver(self) -> None:
-        # Transfers that the callbacks start wait for the next turn of the loop, so that sockets get theirs.
-        for _ in range(len(self.in_flight) + len(self._given_up)):
-            if (completion := self._reap(self._ring)) is None:
-                break
-            tag, result = completion
-            if tag in self._given_up:
-                del self._given_up[tag]
+        with self.batcher:
+            self._end(self._reap(self._ring))
+
+    def _end(self, results: list[tuple[int, int]]) -> None:
+        """Handles the tag of each part that has ended, and its number of bytes or negated ``errno``."""
+        for tag, result in results:
+            transfers = self._given_up if tag in self._given_up else self.in_flight
+            transfer = transfers[tag]
+            transfer.left -= 1
+            transfer.missing_bytes -= result
+            if transfer.left:
                 continue
-            try:
-                self.in_flight.pop(tag)[1](result)
-            except Exception:
-                logger.exception("a completion failed")
+            del transfers[tag]
+            if transfers is self.in_flight:
+                try:
+                    transfer.done(not transfer.missing_bytes)
+                except Exception:
+                    logger.exception("a completion failed")
         if not self.in_flight:
             self._idle()
 
 
-_abandoned: list[memoryview] = []
+_abandoned: list[bytearray | memoryview] = []

@@ -117,6 +117,8 @@ class LocalStore(ObjectStore):
         self.unverified: Readable = engine if own is None else _Unverified(own)
         if self.log is not None:
             self.log.use(self.checked, engine)
+        self.locate = engine.locate if own is not None and isinstance(engine, DirectFiles) else None
+        """As in ``DirectFiles``, if the engine has the checksums."""
         self.commits = engine if isinstance(engine, OrderedCommits) else None
         self.integrity = engine.integrity if isinstance(engine, SelfChecking) else None
         self.with_log(self.log)

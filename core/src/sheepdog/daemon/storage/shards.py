@@ -30,11 +30,13 @@ from sheepdog.daemon.storage.waves import Waves
 from sheepdog.errors import RequestError, SheepdogError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
+from sheepdog.toolkit.block_sums import packed_sums_of
 from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, PathCache
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
 THREAD_READ_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
+WAITING_READ_BYTES_MIN = 512 << 10  # the same for a store with its own checksums, which needs only one attempt
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
@@ -80,6 +82,8 @@ class Shards(ShardQueues):
         self.before_flush, self.before_log = notes.flush, notes.flush_but_marks
         self.durable = durable
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
+        if self._ring is not None:
+            self._ring.batcher = batcher
         self._direct = direct
         self._use(store)
         self._commits = GroupCommits(
@@ -131,10 +135,20 @@ class Shards(ShardQueues):
         if self.withholds is not None and self.withholds(key):
             done(Result.NETWORK_ERROR, None)
             return
-        if length < THREAD_READ_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
+        ring, locate = self._ring, self.store.locate
+        if length <= SMALL_READ_BYTES_MAX and ring and locate and (located := locate(key, offset, length)):
+            parts, data, sums = located
+            if ring.read(parts, partial(self._verify, key, offset, data, sums, done)):
+                return
+        waits = self.store.checksummed is not None
+        threaded = length >= (WAITING_READ_BYTES_MIN if waits else THREAD_READ_BYTES_MIN)
+        if not threaded or key.index != REPLICA or not is_data(key.oid):
             self._read(key, offset, new_buffer(length), done)
             return
         buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
+        if waits:
+            self.submit(partial(self._read_waiting, key, offset, buffer), done)
+            return
 
         def tried(result: int, count: int | None) -> None:
             if result or count == length:
@@ -144,12 +158,21 @@ class Shards(ShardQueues):
 
         self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
+    def _verify(self, key: ShardKey, offset: int, data: bytearray, sums: bytearray, done: Done, complete: bool) -> None:
+        """Ends a read that the store has located. After any doubt the store repeats it, and reports what is wrong."""
+        if self.gate is not None and self._gated(key, done):
+            return
+        if complete and packed_sums_of(data) == sums:
+            done(0, data)
+        else:
+            self._read(key, offset, new_buffer(len(data)), done, True)
+
     def _read(
         self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, fetched: bool = False
     ) -> None:
         """Reads inline if the bytes are cached, and otherwise through io_uring or a worker thread.
 
-        :param fetched: the read has waited for ``_prefetch``.
+        :param fetched: the read has waited for io_uring.
         """
         if fetched and self._gated(key, done):
             return
@@ -166,14 +189,15 @@ class Shards(ShardQueues):
             return
         if not fetched and length <= SMALL_READ_BYTES_MAX and self._prefetch(key, offset, buffer, done):
             return
+        self.submit(partial(self._read_waiting, key, offset, buffer), done)
 
-        def work() -> Buffer:
-            count = self.store.read_into(key, view, offset_bytes=offset)
-            if count < length:
-                view[count:] = bytes(length - count)
-            return buffer
-
-        self.submit(work, done)
+    def _read_waiting(self, key: ShardKey, offset: int, buffer: bytearray | memoryview) -> Buffer:
+        """Runs on a worker thread."""
+        view = memoryview(buffer)
+        count = self.store.read_into(key, view, offset_bytes=offset)
+        if count < len(view):
+            view[count:] = bytes(len(view) - count)
+        return buffer
 
     def _prefetch(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> bool:
         """Lets io_uring load the bytes into the page cache, and then reads them as any cached ones.
@@ -185,11 +209,11 @@ class Shards(ShardQueues):
         if ring is None or place is None:
             return False
 
-        def cached(_: int) -> None:
+        def cached(complete: bool) -> None:
             with self._batcher:
-                self._read(key, offset, buffer, done, True)
+                self._read(key, offset, buffer if complete else new_buffer(len(buffer)), done, True)
 
-        return ring.start_read(place[0].fd, memoryview(buffer), place[1], cached)
+        return ring.read(((place[0], buffer, place[1]),), cached)
 
     # ---- changes
 

@@ -28,7 +28,7 @@ class BadSectors:
         monkeypatch.setattr(os, "preadv", self._read_into)
         monkeypatch.setattr(os, "pwrite", self._write)
         monkeypatch.setattr(file_reads, "PAUSES_S", (0,) * len(file_reads.PAUSES_S))
-        for name in ("read_cached", "read_parts", "write_cached", "write_parts") if IN_C else ():
+        for name in ("is_named", "read_cached", "read_parts", "write_cached", "write_parts") if IN_C else ():
             monkeypatch.setattr(native, name, lambda *_: False)  # the callers then use the functions above
 
     def __len__(self) -> int:

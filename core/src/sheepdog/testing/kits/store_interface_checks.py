@@ -28,6 +28,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store_sharing_checks import NEXT, SIZE_BYTES
 from sheepdog.testing.kits.store_tools import KEY, OTHER, VID, KiB, StoreFactory, content, get, get_stale, put
+from sheepdog.toolkit.block_sums import packed_sums_of
 from sheepdog.toolkit.filestore.direct import DirectFiles
 
 T = TypeVar("T")
@@ -293,6 +294,10 @@ class InterfaceChecks:
             assert os.pread(ticket.fd, BLOCK, BLOCK) == wanted
         if (place := direct.place_of(KEY, BLOCK, BLOCK)) is not None:
             assert os.pread(place[0].fd, BLOCK, place[1]) == wanted
+        if (located := direct.locate(KEY, BLOCK, BLOCK)) is not None:
+            for file, buffer, offset in located[0]:
+                assert os.preadv(file.fd, (buffer,), offset) == len(buffer)
+            assert located[1:] == (wanted, packed_sums_of(wanted))
         if (found := direct.file_range(KEY, BLOCK, BLOCK)) is not None:
             ours, theirs = socket.socketpair()
             with ours, theirs:

@@ -32,3 +32,14 @@ class DirectFiles(ObjectStore):
     def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
         """For a shard without a file of its own: an open file, and the offset of this range in it. Never waits."""
         return None
+
+    def locate(
+        self, key: ShardKey, offset: int, length: int
+    ) -> tuple[tuple[tuple[Ticket, bytearray, int], ...], bytearray, bytearray] | None:
+        """Prepares a small read of a ``ChecksummedStore`` that core makes itself (since API 1.5). Never waits.
+
+        Returns one or two reads (an open file, a buffer and an offset), and the buffers that then have the data and
+        its checksums, as the bytes of an ``array("I")``. The range must be whole blocks, or the result is ``None``.
+        Core serves the data only if each block has its checksum, and otherwise calls ``try_read_into``.
+        """
+        return None

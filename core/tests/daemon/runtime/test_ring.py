@@ -1,0 +1,61 @@
+"""The C code of the io_uring queue reads what ``os.pread`` does."""
+
+import os
+import select
+import tempfile
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+_ring = pytest.importorskip("sheepdog.daemon.runtime._ring")
+
+ENTRIES = 8
+DATA = os.urandom(20_000)
+READS = st.tuples(st.booleans(), st.integers(0, 9000), st.integers(0, len(DATA) + 100))
+
+
+def create():
+    try:
+        return _ring.create(ENTRIES)
+    except OSError:
+        pytest.skip("no io_uring here")
+
+
+@settings(deadline=None)
+@given(st.lists(st.lists(READS, max_size=ENTRIES + 3), max_size=6))
+def test_same_as_pread(batches):
+    """Also for short reads and errors, with more reads than entries, and when the queues wrap around."""
+    ring, ready = create()
+    with tempfile.NamedTemporaryFile(buffering=0) as file, open(file.name, "ab") as unreadable:
+        file.write(DATA)
+        for batch in batches:
+            reads = tuple(
+                ((file if readable else unreadable).fileno(), bytearray(length), offset, tag)
+                for tag, (readable, length, offset) in enumerate(batch)
+            )
+            started, results = _ring.start_reads(ring, reads), []
+            while len(results) < started:
+                select.select([ready], [], [])
+                results += _ring.reap(ring)
+
+            assert min(len(reads), 1) <= started <= ENTRIES
+            assert sorted(tag for tag, _ in results) == list(range(started))
+            for tag, result in results:
+                fd, buffer, offset, _ = reads[tag]
+                try:
+                    wanted = os.pread(fd, len(buffer), offset)
+                except OSError as error:
+                    assert result == -error.errno
+                else:
+                    assert (result, buffer) == (len(wanted), wanted.ljust(len(buffer), b"\0"))
+
+
+@pytest.mark.parametrize("wrong", [(0, b"read-only", 0, 1), (0, bytearray(1)), None])
+def test_wrong_read_starts_nothing(wrong):
+    """Not even the valid reads before it, whose buffers the caller would not keep."""
+    ring, _ = create()
+    with open(__file__, "rb") as file, pytest.raises(TypeError):
+        _ring.start_reads(ring, ((file.fileno(), bytearray(1), 0, 0), wrong))
+
+    assert (_ring.start_reads(ring, ()), _ring.reap(ring)) == (0, [])
