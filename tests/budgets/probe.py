@@ -35,6 +35,7 @@ from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
 from sheepdog.toolkit.group.session import Mailbox
+from sheepdog.toolkit.net.senders import Senders
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog_cli.sheep import main
 
@@ -95,6 +96,7 @@ class Probe:
         SystemClock.monotonic = staticmethod(self._now)
         ThreadExecutor.__aenter__ = entered
         ThreadExecutor.submit = lambda _, work, done: self._submit_later(work, done)
+        Senders.submit = ThreadExecutor.submit
         uvloop.Loop.call_later = lambda *arguments, context=None: self._start_timer(*arguments, context=context)
         Mailbox.post = lambda mailbox, call: self._deliver_later(mailbox, call)
         LoopWatch.__enter__ = LoopWatch.__exit__ = lambda *_: None  # it would report the loop that waits for a step

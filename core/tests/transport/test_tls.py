@@ -2,15 +2,20 @@
 
 import datetime
 import ipaddress
+import random
 import ssl
+import threading
+from functools import partial
+from unittest.mock import Mock
 
 import anyio
+import anyio.lowlevel
 import pytest
 
 from sheepdog.errors import TransportError
-from sheepdog.testing.kits.transport import RecordingReceiver, TransportKit, noise, until
+from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, RecordingReceiver, Server, TransportKit, noise, until
 from sheepdog.toolkit.net.tcp import TcpTransport
-from sheepdog.toolkit.net.tls import Switch, TlsChannel, TlsTransport
+from sheepdog.toolkit.net.tls import RECEIVE_BYTES, RECORD_BYTES, TURN_BYTES, Switch, TlsChannel, TlsTransport
 
 
 @pytest.fixture(scope="module")
@@ -183,3 +188,138 @@ class TestTls(TransportKit):
         await until(lambda: all(receiver.ended for receiver in upgraded), "the ends")
         assert [receiver.errors for receiver in upgraded] == [[None], [None]]
         await tcp.aclose()
+
+
+LARGE = noise(3 * TURN_BYTES)
+
+
+@pytest.mark.anyio
+class TestTurns:
+    """Large writes, which another thread encrypts and sends."""
+
+    @pytest.fixture(params=[ASYNCIO, UVLOOP])
+    def anyio_backend(self, request):
+        return request.param
+
+    @pytest.fixture
+    async def pair(self, anyio_backend, client_context, server_context):
+        """The receivers at both ends of a connection."""
+        transport, server, clients = TlsTransport(TcpTransport(), client_context, server_context), Server(), Server()
+        server.listener = await transport.listen("127.0.0.1:0", server.accept)
+        await transport.connect(server.address, clients.accept)
+        await until(lambda: server.receivers, "the connection")
+        yield clients.receivers[0], server.receivers[0]
+        await transport.aclose()
+        assert all(len(one.errors) == 1 and not one.faults for one in (*clients.receivers, *server.receivers))
+
+    @pytest.fixture
+    def gate(self, pair, monkeypatch):
+        """Turns wait until it is set."""
+        gate, turn = threading.Event(), TlsChannel._turn
+        monkeypatch.setattr(TlsChannel, "_turn", lambda *arguments: gate.wait() and turn(*arguments))
+        yield gate
+        gate.set()
+
+    async def test_events_wait_for_the_turn(self, pair, gate):
+        """Nothing uses the session meanwhile. Later writes and the close follow in order."""
+        ours, theirs = pair
+        ours.channel.write([LARGE])
+        ours.channel.write([b"small"])
+        theirs.channel.write([b"answer"])
+        await until(lambda: ours.channel._later, "the answer")
+        assert ours.channel.congested and not ours.data
+
+        gate.set()
+        await until(lambda: ours.data, "the end of the turn")
+        ours.channel.close()
+        await until(lambda: theirs.ended, "the end")
+
+        assert (ours.data, theirs.data == LARGE + b"small", theirs.errors) == (b"answer", True, [None])
+
+    async def test_close_sends_everything(self, pair, gate):
+        """A close during a turn comes after the bytes that still wait."""
+        ours, theirs = pair
+        ours.channel.write([LARGE])
+        ours.channel.close()
+        gate.set()
+        await until(lambda: theirs.ended, "the end")
+
+        assert (theirs.data == LARGE, theirs.errors) == (True, [None])
+
+    async def test_end_waits_for_the_thread(self, pair, gate):
+        """The caller may reuse its buffers after ``closed``, so the thread must have finished with them."""
+        ours, theirs = pair
+        ours.channel.write([LARGE])
+        ours.channel.abort()
+        await until(lambda: ours.channel._later, "the end of the plain channel")
+        assert not ours.ended
+
+        gate.set()
+        await until(lambda: ours.ended and theirs.ended, "both ends")
+
+        assert not theirs.data
+
+    async def test_flood_during_a_turn_is_bounded(self, pair, gate):
+        """The channel stops reading until the turn has ended."""
+        ours, theirs = pair
+        ours.channel.write([LARGE])
+        for _ in range(30):
+            theirs.channel.write([LARGE[:100_000]])
+            await until(lambda: ours.channel._later, "the first bytes")
+        await until(lambda: ours.channel._plain.paused, "the pause")
+        assert ours.channel._later_bytes <= RECORD_BYTES + RECEIVE_BYTES
+
+        gate.set()
+        await until(lambda: len(ours.data) == 3_000_000, "the rest")
+
+        assert ours.data == 30 * LARGE[:100_000]
+
+    async def test_failed_turn_ends_the_connection(self, pair, monkeypatch):
+        """A gap in the stream must not be followed by more data."""
+        ours, theirs = pair
+        monkeypatch.setattr(ours.channel, "_records", Mock(side_effect=MemoryError))
+        ours.channel.write([LARGE])
+        await until(lambda: ours.ended and theirs.ended, "both ends")
+
+        assert isinstance(ours.errors[0], TransportError) and not theirs.data
+
+    async def test_without_threads(self, pair, monkeypatch):
+        """The event loop makes the turns if the process can start no thread."""
+        ours, theirs = pair
+        monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
+        ours.channel.write([LARGE])
+        await until(lambda: len(theirs.data) == len(LARGE), "the data")
+
+        assert theirs.data == LARGE
+
+    @pytest.mark.parametrize("seed", range(4))
+    async def test_any_mix(self, pair, seed):
+        """Both sides write, answer from inside their callbacks and pause. Each gets all bytes in order."""
+        chance, sent = random.Random(seed), {one: bytearray() for one in pair}
+
+        def write(end):
+            starts = [chance.randrange(1000) for _ in range(chance.randrange(1, 4))]
+            buffers = [LARGE[at : at + chance.choice((0, 48, 5000, 70_000, 300_000, 1_200_000))] for at in starts]
+            sent[end] += b"".join(buffers)
+            end.channel.write(buffers)
+
+        def react(end, _):
+            if len(sent[end]) < 8 << 20 and chance.random() < 0.1:
+                write(end)
+            if chance.random() < 0.1:
+                end.channel.pause_reading()
+
+        for end in pair:
+            end.on_data = partial(react, end)
+        for _ in range(200):
+            chance.choice(pair).channel.resume_reading()
+            if chance.random() < 0.05:
+                write(chance.choice(pair))
+            await anyio.lowlevel.checkpoint()
+        for end in pair:
+            end.on_data = None
+            end.channel.resume_reading()
+        await until(lambda: all(len(sent[one]) == len(other.data) for one, other in (pair, pair[::-1])), "all bytes")
+
+        assert all(sent[one] == other.data for one, other in (pair, pair[::-1]))
+        await until(lambda: not any(end.channel.congested for end in pair), "the end of the congestion")

@@ -31,6 +31,7 @@ from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Liste
 from sheepdog.errors import TransportError
 from sheepdog.toolkit.descriptors import is_reserved
 from sheepdog.toolkit.net.file_ranges import FileRange
+from sheepdog.toolkit.net.senders import Senders
 from sheepdog.toolkit.net.socket_paths import FD_DIRECTORY, within_reach
 from sheepdog.toolkit.net.splicing import Backlog, Pipe, Spliced, cut
 from sheepdog.toolkit.net.streams import (
@@ -56,11 +57,12 @@ BACKLOG = 1024
 class _Cork:
     """Collects the channels that were written to, and flushes them together."""
 
-    __slots__ = ("_loop", "_scheduled", "dirty", "in_receive", "pipe")
+    __slots__ = ("_loop", "_scheduled", "dirty", "in_receive", "pipe", "senders")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.pipe = Pipe()
+        self.senders = Senders(loop)
         self.dirty: list[TcpChannel] = []
         self.in_receive = False
         """While this is set, the code that set it is responsible for the flush."""
@@ -177,6 +179,25 @@ class TcpChannel(Channel):
         """Writes ``before`` and the file range. Only for core: see ``file_ranges``."""
         if not self._ended:
             self._write_before(before, (body,))
+
+    @property
+    def senders(self) -> Senders:
+        """The threads of this channel's transport."""
+        return self._cork.senders
+
+    def lend_socket(self) -> int | None:
+        """A new descriptor of the socket if no data waits for it. Only for core, which writes nothing else meanwhile.
+
+        The caller closes it. It never blocks, and the next ordinary write reports its errors again.
+        """
+        self.flush()
+        transport = self._transport
+        if self._ended or self._backlog or transport.is_closing() or transport.get_write_buffer_size():
+            return None
+        try:
+            return os.dup(transport.get_extra_info("socket").fileno())
+        except OSError:
+            return None
 
     def _write_before(self, before: Sequence[Buffer], rest: Sequence[list[Buffer] | Spliced | FileRange]) -> None:
         self.write(before)
@@ -483,6 +504,7 @@ class TcpTransport(Transport):
             await asyncio.sleep(0)  # the loop notifies the receivers in its next iteration
         if self._cork is not None:
             self._cork.pipe.close()
+            await self._cork.senders.aclose()
         if self._streams is not None:
             await self._streams.aclose()
 

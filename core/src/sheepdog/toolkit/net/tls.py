@@ -5,16 +5,23 @@ memory (``ssl.MemoryBIO``), so it works on every event loop and over every trans
 (``TlsTransport`` wraps a whole transport) or in mid-stream, as NBD's STARTTLS does: put a ``Switch`` between the
 channel and the receiver that negotiates, and point it at a ``TlsChannel`` when both sides have agreed.
 
-Its memory is bounded. While reading is paused, at most a few receives of records wait undecoded. Writes go straight to
-the plain channel, whose congestion this channel reports.
+Over TCP, another thread encrypts and sends large writes, up to ``TURN_BYTES`` in one *turn*. Two threads must not use a
+TLS session at once, so the event loop *lends* it for the turn, and keeps all writes and events of that time for later.
+The end of the connection is one of them: until then, the caller must not reuse a buffer that the thread may be reading.
+
+Its memory is bounded. While reading is paused, at most a few receives of records wait undecoded. The channel is
+congested if the plain one is, or if more than a turn's bytes wait for their turn.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import ssl
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 
 import anyio
 
@@ -23,6 +30,7 @@ from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Liste
 from sheepdog.errors import NotTrusted, RequestError, TransportError
 from sheepdog.model.identity import Identity, revocation_keys
 from sheepdog.toolkit.net.streams import call_soon, split_address
+from sheepdog.toolkit.net.tcp import TcpChannel
 from sheepdog.toolkit.pki.credentials import reason
 
 logger = logging.getLogger(__name__)
@@ -32,6 +40,9 @@ RECEIVE_BYTES = 128 * KiB
 PIECE_BYTES = 64 * KiB  # this much is encrypted before it is passed on
 RECORD_BYTES = 16 * KiB  # the most that TLS puts into one record
 LEFTOVER_BYTES_MAX = 256 * KiB
+THREAD_BYTES_MIN = 128 * KiB  # a smaller write costs the event loop less than handing it over
+THREAD_PIECE_BYTES = 128 * KiB  # after each piece, the thread needs the interpreter
+TURN_BYTES = 1088 * KiB  # 1 MiB with its headers; what is received meanwhile waits for about half a millisecond
 
 
 class NoTls(TransportError):
@@ -111,6 +122,14 @@ class TlsChannel(Channel, Receiver):
         self._drained = False  # the other side has closed, and all its bytes are decrypted
         self._heard = False  # the peer has sent at least one byte
         self._error: Exception | None = None
+        self._unsent: deque[Buffer] = deque()  # waits for a turn
+        self._unsent_bytes = 0
+        self._was_congested = False  # by these, and the receiver awaits ``writable``
+        self._lent = False  # a turn is running
+        self._dropped = False  # nothing more is to be sent
+        self._close_due = False  # when all is encrypted
+        self._later: list[Callable[[], None]] = []  # the events during this turn
+        self._later_bytes = 0
         self._step()  # a client speaks first
 
     # what the receiver above uses
@@ -118,24 +137,18 @@ class TlsChannel(Channel, Receiver):
     def write(self, buffers: Sequence[Buffer]) -> None:
         if self._closing or not self._established:
             return
-        # Small buffers share a record: each record costs 22 bytes and a pass of the cipher.
-        small: list[Buffer] = []
-        small_bytes = 0
-        for buffer in buffers:
-            if small_bytes + len(buffer) > RECORD_BYTES:
-                self._encrypt(b"".join(small))
-                small, small_bytes = [], 0
-            if len(buffer) > RECORD_BYTES:
-                self._encrypt(buffer)
-            else:
-                small.append(buffer)
-                small_bytes += len(buffer)
-        self._encrypt(b"".join(small))
-        self._send_records()
+        size_bytes = sum(map(len, buffers))
+        if self._lent or self._unsent or (size_bytes >= THREAD_BYTES_MIN and type(self._plain) is TcpChannel):
+            self._unsent += buffers
+            self._unsent_bytes += size_bytes
+            self._next_turn()
+            self._was_congested |= self._unsent_bytes > TURN_BYTES
+        else:
+            self._encrypt_here(buffers, size_bytes)
 
     @property
     def congested(self) -> bool:
-        return self._plain.congested
+        return self._was_congested or self._plain.congested
 
     def is_there(self) -> bool:
         return self._plain.is_there()
@@ -153,14 +166,12 @@ class TlsChannel(Channel, Receiver):
 
     def close(self) -> None:
         if not self._closing:
-            self._closing = self._farewell = True
-            with suppress(ssl.SSLError, ValueError):  # the peer's close_notify or the handshake is outstanding
-                self._tls.unwrap()
-            self._send_records()
-            self._plain.close()
+            self._closing = self._farewell = self._close_due = True
+            self._close_if_due()
 
     def abort(self) -> None:
         self._closing = self._farewell = True
+        self._drop()
         self._plain.abort()
 
     @property
@@ -201,22 +212,35 @@ class TlsChannel(Channel, Receiver):
     def feed(self, data: Buffer) -> None:
         """Processes bytes from the peer. Call it for bytes that arrived together with the upgrade to TLS."""
         self._heard = True
+        if self._lent:
+            self._later.append(partial(self.feed, bytes(data)))
+            self._later_bytes += len(data)
+            if self._later_bytes > RECORD_BYTES:
+                self._plain.pause_reading()
+            return
         self._incoming.write(data)
         self._step()
-        if self._incoming.pending > LEFTOVER_BYTES_MAX:
+        if not self._lent and self._incoming.pending > LEFTOVER_BYTES_MAX:
             self._fail(TransportError(f"{self.remote} kept sending while reading was paused"))
 
     def finished(self) -> None:
         """See ``Receiver``. A peer that has closed its side of TLS cleanly can still receive responses."""
-        if not self._finished:  # else the receiver closes
+        if self._lent:
+            self._later.append(self.finished)
+        elif not self._finished and not self._close_due:  # else the receiver closes
+            self._encrypt_unsent()
             self._plain.close()
 
     def writable(self) -> None:
-        if self._receiver is not None:
+        if self._receiver is not None and not self._was_congested:
             self._receiver.writable()
 
     def closed(self, error: Exception | None) -> None:
         if self._ended:
+            return
+        self._drop()
+        if self._lent:
+            self._later.append(partial(self.closed, error))
             return
         self._ended = self._closing = True
         if self._policy is not None:
@@ -238,6 +262,7 @@ class TlsChannel(Channel, Receiver):
         """Advances the handshake and the decryption as far as the received bytes allow."""
         if self._stepping or self._closing:
             return
+        assert not self._lent, "another thread uses the TLS session"
         self._stepping = True
         try:
             if self._receiver is None:
@@ -256,6 +281,8 @@ class TlsChannel(Channel, Receiver):
         finally:
             self._stepping = False
         self._send_records()
+        if self._unsent:
+            self._next_turn()
 
     def _decrypt(self, receiver: Receiver) -> None:
         while not (self._paused or self._closing or self._finished):
@@ -285,19 +312,124 @@ class TlsChannel(Channel, Receiver):
                 receiver.buffer_updated(filled)
 
     def _resume(self) -> None:
-        if not self._paused and not self._closing:
+        if self._lent:
+            self._later.append(self._resume)
+        elif not self._paused and not self._closing:
             self._plain.resume_reading()
             self._step()
 
-    def _encrypt(self, data: Buffer) -> None:
-        rest = memoryview(data)
+    def _encrypt_here(self, buffers: Sequence[Buffer], size_bytes: int) -> None:
         try:
-            while rest:
-                rest = rest[self._tls.write(rest[:PIECE_BYTES]) :]
-                if rest:
-                    self._send_records()  # a growing memory buffer would be copied again and again
+            if size_bytes > RECORD_BYTES:
+                for records in self._records(buffers, PIECE_BYTES):
+                    self._plain.write([records])
+                return
+            data = b"".join(buffers)
+            while data:
+                data = data[self._tls.write(data) :]
+            self._send_records()
         except ssl.SSLError as error:
             self._fail(error)
+
+    def _records(self, buffers: Sequence[Buffer], piece_bytes: int) -> Iterator[bytes]:
+        """Encrypts the buffers piece by piece, because a growing memory buffer would be copied again and again."""
+        tls, outgoing = self._tls, self._outgoing
+        for buffer in _joined(buffers):
+            rest = memoryview(buffer)
+            while rest:
+                rest = rest[tls.write(rest[:piece_bytes]) :]
+                if outgoing.pending >= piece_bytes:
+                    yield outgoing.read()
+        if outgoing.pending:
+            yield outgoing.read()
+
+    # turns of another thread
+
+    def _next_turn(self) -> None:
+        """Encrypts the next of the waiting bytes, unless the session is in use."""
+        plain, unsent = self._plain, self._unsent
+        if self._lent or self._stepping or self._dropped:
+            return
+        assert type(plain) is TcpChannel, "only writes to TCP wait"
+        if self._unsent_bytes < THREAD_BYTES_MIN:
+            self._encrypt_unsent()
+            return
+        buffers, room = list[Buffer](), TURN_BYTES
+        while unsent and room:
+            buffer = unsent.popleft()
+            if len(buffer) > room:
+                unsent.appendleft((view := memoryview(buffer))[room:])
+                buffer = view[:room]
+            buffers.append(buffer)
+            room -= len(buffer)
+        self._unsent_bytes -= TURN_BYTES - room
+        self._lent = True
+        plain.senders.submit(partial(self._turn, buffers, plain.lend_socket()), self._turn_ended)
+
+    def _turn(self, buffers: list[Buffer], socket_fd: int | None) -> list[Buffer]:
+        """Runs on the other thread. Returns the records that the socket has not taken."""
+        left: list[Buffer] = []
+        try:
+            for records in self._records(buffers, THREAD_PIECE_BYTES):
+                if self._dropped:
+                    break
+                sent = 0
+                if socket_fd is not None and not left:
+                    with suppress(OSError):
+                        sent = os.write(socket_fd, records)
+                if sent < len(records):
+                    left.append(memoryview(records)[sent:])
+        finally:
+            if socket_fd is not None:
+                os.close(socket_fd)
+        return left
+
+    def _turn_ended(self, error: Exception | None, left: list[Buffer]) -> None:
+        self._lent = False
+        if error is not None:
+            self._error, self._closing = TransportError(f"TLS connection with {self.remote} failed: {error}"), True
+            self.abort()
+        elif left:
+            self._plain.write(left)
+        events, self._later = self._later, []
+        paused, self._later_bytes = self._later_bytes > RECORD_BYTES, 0
+        if paused:
+            events.append(self._resume)
+        for event in (*events, self._go_on):
+            try:
+                event()  # it waits again if an earlier one has begun the next turn
+            except Exception:
+                logger.exception("the receiver of %s failed", self.remote)
+                self._plain.abort()
+
+    def _go_on(self) -> None:
+        self._next_turn()
+        self._close_if_due()
+        if self._was_congested and self._unsent_bytes <= TURN_BYTES:
+            self._was_congested = False
+            if not (self._closing or self._dropped or self._plain.congested):
+                self.writable()
+
+    def _encrypt_unsent(self) -> None:
+        if self._unsent:
+            buffers, size_bytes = list(self._unsent), self._unsent_bytes
+            self._unsent.clear()
+            self._unsent_bytes = 0
+            self._encrypt_here(buffers, size_bytes)
+
+    def _close_if_due(self) -> None:
+        if self._close_due and not self._lent:
+            self._close_due = False
+            self._encrypt_unsent()
+            with suppress(ssl.SSLError, ValueError):  # the peer's close_notify or the handshake is outstanding
+                self._tls.unwrap()
+            self._send_records()
+            self._plain.close()
+
+    def _drop(self) -> None:
+        self._dropped, self._close_due, self._was_congested = True, False, False
+        self._unsent.clear()
+        self._unsent_bytes = 0
 
     def _send_records(self) -> None:
         if self._outgoing.pending:
@@ -317,8 +449,27 @@ class TlsChannel(Channel, Receiver):
                 error = failure
             self._error = error
             self._closing = True
+            self._drop()
             self._send_records()  # the alert tells the other side why
             self._plain.close()
+
+
+def _joined(buffers: Sequence[Buffer]) -> Iterator[Buffer]:
+    """The same bytes. Small buffers share a record, because each one costs 22 bytes and a pass of the cipher."""
+    small: list[Buffer] = []
+    small_bytes = 0
+    for buffer in buffers:
+        length = len(buffer)
+        if small and small_bytes + length > RECORD_BYTES:
+            yield b"".join(small)
+            small, small_bytes = [], 0
+        if length > RECORD_BYTES:
+            yield buffer
+        else:
+            small.append(buffer)
+            small_bytes += length
+    if small:
+        yield b"".join(small)
 
 
 async def connect_tls(
