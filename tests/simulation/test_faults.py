@@ -9,7 +9,7 @@ import os
 import pytest
 import trio
 
-from sheepdog.daemon.objects import leases
+from sheepdog.daemon.objects import leases, volume_leases
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.recovery.run import lister
@@ -167,6 +167,18 @@ def test_order_that_is_lent_to_gateways(faults, seed):
     with reaching(leases.Leases, "release", lambda lessee, *_: not lessee.state.me.vnodes) as reached:
         for tried in until(reached, seed):
             simulate(tried, lambda simulation: crowded(simulation, faults, gateways=3), nosync=bool(seed % 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
+def test_volumes_that_are_lent(faults, seed, monkeypatch):
+    """The leases of a volume go to gateways, and come back one by one or as a whole."""
+    for name, value in {"FORWARDED_MAX": 1, "PENALTY": 0, "SHARED": -2, "REVOKED_MAX": 1}.items():
+        monkeypatch.setattr(volume_leases, name, value)
+    load = {"gateways": seed % 2, "objects": 16, "blocks": 32}
+    with reaching(leases.Leases, "_revoke_part"), reaching(volume_leases.HeldVolumes, "release"):
+        simulate(seed, lambda simulation: crowded(simulation, faults, **load), nosync=bool(seed % 2))
 
 
 BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}

@@ -1,6 +1,7 @@
 """Settings of the product that differ in the simulation, to make a seed cheap or a rare branch frequent."""
 
 import hashlib
+import random
 import types
 from functools import cache, partial
 
@@ -10,7 +11,7 @@ import xxhash
 from sheepdog import plugins
 from sheepdog.daemon import process
 from sheepdog.daemon.catalog import spending
-from sheepdog.daemon.objects import resync_scheduler
+from sheepdog.daemon.objects import resync_scheduler, volume_leases
 from sheepdog.daemon.scrub import scrub
 from sheepdog.daemon.storage import opening, upkeep
 from sheepdog.encryption import keyslots
@@ -88,6 +89,9 @@ def tune(plan):
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
     _replace(spending, "DELAY_S", plan.period_s / 4)
+    if random.Random(f"leases {plan.seed}").random() < 0.6:  # volumes have few objects here
+        for name, value in {"FORWARDED_MAX": 2, "PENALTY": 0, "SHARED": -8, "REVOKED_MAX": 2}.items():
+            _replace(volume_leases, name, value)
     _replace(upkeep, "UPKEEP_S", plan.period_s)
     _replace(scrub, "CATCH_UP_S", 2 * plan.period_s)
     _replace(reclaim, "move", _marked_move)

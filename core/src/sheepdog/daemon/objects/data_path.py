@@ -121,6 +121,7 @@ class DataPath:
     @property
     def busy(self) -> bool:
         """Whether something needs a tick soon."""
-        retries = self.gateway.parked or self.leases.unreached or self.primary.former.behind
+        unreached = self.leases.unreached or self.leases.granted_volumes.unreached
+        retries = self.gateway.parked or unreached or self.primary.former.behind
         flushes = self.gateway.flushes.busy or (self._cache is not None and self._cache.busy)
         return bool(retries) or flushes or self.fences.busy or self.resync_scheduler.busy

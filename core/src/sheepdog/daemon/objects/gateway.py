@@ -272,6 +272,7 @@ class Gateway:
         state, ordered_here, direct = self.state, list[OrderedChange](), list[OrderedChange]()
         serving = state.serving
         epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
+        volumes = leases.held_volumes
         restricted = state.writers or not state.settings_complete
         for change in batch:
             assert not change.running, f"two attempts of one change of oid={change.oid:016x}"
@@ -305,7 +306,10 @@ class Gateway:
             # What the lessee could not do goes to the primary, which then revokes the lease.
             is_plain = change.opcode == FORWARD_WRITE and not change.source
             may_lease = is_plain and is_first and known is not None and client is not None
-            if link is None or (may_lease and (oid in leases.held or leases.asks_first(oid, change.data, placement))):
+            if link is None or (
+                may_lease
+                and (oid in leases.held or volumes.admit(oid, placement) or leases.asks_first(oid, change.data, placement))
+            ):
                 ordered_here.append(change)
                 continue
             message = ForwardedChange(
@@ -314,6 +318,9 @@ class Gateway:
             )  # fmt: skip
             slow = bool(change.source or change.length)
             link.request(message, epoch, change.answered, wanted=change.may_continue, patient=slow)
+            volumes.exclude(oid)
+            if is_first and known is not None:
+                volumes.count(oid, placement, may_lease)
             if may_lease:
                 leases.forwarded(oid, placement)
         return ordered_here, direct
@@ -391,8 +398,9 @@ class Gateway:
             for oid in oids:
                 queues.enter(oid, lambda finish: finish(0), passed)
 
-        # Neither step can fail: the first ends the connections that do not answer.
+        # No step can fail: the first ends the connections that do not answer.
         await result_of(self._batcher, self.fences.make)
+        await result_of(self._batcher, partial(self.leases.granted_volumes.revoke, vid))
         await result_of(self._batcher, pass_queues)
 
     async def flush(self, vid: int) -> int:

@@ -19,17 +19,19 @@ At every moment of an epoch exactly one sheep orders an object:
   it ends, so that no sheep builds on a change that the other one left half-way. If an epoch ends such a lease, it has
   *lapsed*: it stays in the queue, and the records are handed over when another change wants the object.
 
-What a lessee cannot do at once goes to the primary, which then revokes the lease.
+What a lessee cannot do at once goes to the primary, which then revokes the lease. One request can also get the
+leases of most objects of a volume (``volume_leases``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.striped_undo import ShardUndo
+from sheepdog.daemon.objects.volume_leases import GrantedVolumes, HeldVolumes
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -44,6 +46,7 @@ LARGE_BYTES = 1 << 20  # of a write that asks for the lease at once
 SHARED = -64  # the count restarts here after another sheep wanted the object
 COUNTED_MAX = 1 << 14  # objects whose writes are counted
 GRANTED_MAX = 1 << 12  # by one primary; the oldest is revoked for another
+IDLE_MAX = 1 << 12  # objects that ``Primary.leased`` may keep after their writes under a volume lease
 
 Answer = Callable[[int], None]
 
@@ -138,6 +141,8 @@ class Leases:
         self._granted: dict[int, _Lease] = {}
         self.unreached: list[_Lease] = []
         """Leases whose revocation failed. The next tick tries again."""
+        self.held_volumes = HeldVolumes(state, primary, peers, self._next_number, self._reach)
+        self.granted_volumes = GrantedVolumes(state, placer, primary, self._revoke_part)
         self._epoch = state.epoch
         self._status = state.status
         state.observe(self._changed)
@@ -150,8 +155,12 @@ class Leases:
         self.held.clear()
         self._ours.clear()
         self._forwarded.clear()
+        self.held_volumes.clear()
+        waiting = self.granted_volumes.lapse()
         if self._granted:
             self._peers.batcher.defer(partial(self._lapse, list(self._granted.values())))
+        for done in waiting:
+            self._peers.batcher.defer(partial(done, 0))
 
     def _lapse(self, leases: list[_Lease]) -> None:
         serves = self.state.status is ClusterStatus.OK
@@ -182,9 +191,13 @@ class Leases:
 
     def _acquire(self, oid: int, placement: Placement) -> None:
         self._forwarded.pop(oid, None)
+        self.held_volumes.exclude(oid)
+        number = self.held[oid] = self._asking[oid] = self._next_number()
+        self._primary.queues.enter(oid, partial(self._ask, oid, number, placement), _ignore)
+
+    def _next_number(self) -> int:
         self._number += 1
-        self.held[oid] = self._asking[oid] = self._number
-        self._primary.queues.enter(oid, partial(self._ask, oid, self._number, placement), _ignore)
+        return self._number
 
     def _ask(self, oid: int, number: int, placement: Placement, finish: Answer) -> None:
         link = placement.primary_link
@@ -207,6 +220,8 @@ class Leases:
         """Stops using the leases from this primary. Later writes go to it, and it then revokes the leases."""
         for oid in [oid for oid in self.held if self._placer.placement(oid).primary == primary]:
             del self.held[oid]
+        if primary != self.state.me.id:
+            self.held_volumes.abandon(self._peers.link(primary))
 
     def release(self, oid: int, number: int, answer: Answer) -> None:
         """Returns a revoked lease. Calls ``answer(0)`` when no request of this sheep can take effect any more.
@@ -214,6 +229,7 @@ class Leases:
         The writes that wait in the queue are made first. If they were forwarded now, they could overwrite newer data of
         a client that has moved to another sheep.
         """
+        self.held_volumes.exclude(oid)
         if self._asking.get(oid, number) != number:
             # A lease that we abandoned. Nothing of it is under way, and we get the next one only after this answer.
             self._reach_all(oid, answer)
@@ -228,7 +244,10 @@ class Leases:
 
     def _reach_all(self, oid: int, done: Answer) -> None:
         """Calls ``done(0)`` when every other node of the object has responded."""
-        links = self._placer.placement(oid).links
+        self._reach(self._placer.placement(oid).links, done)
+
+    def _reach(self, nodes: Iterable[PeerLink], done: Answer) -> None:
+        links = tuple(nodes)
         results: list[int] = []
 
         def answered(response: Response) -> None:
@@ -284,6 +303,16 @@ class Leases:
         else:
             self.hand_over(oid, placement.replica_nodes, begin)
 
+    def _revoke_part(self, oid: int, link: PeerLink, number: int) -> None:
+        """Puts one object's part of a volume lease into its empty queue, and revokes it."""
+
+        def begin(finish: Answer) -> None:
+            lease = self._granted[oid] = _Lease(self, oid, link, number, finish)
+            self._primary.queues.yield_to_others(oid, lease.revoke)
+            lease.revoke()
+
+        self._primary.queues.enter(oid, begin, _ignore)
+
     def hand_over(self, oid: int, replica_nodes: tuple[NodeId, ...] | None, done: Answer) -> None:
         """As ``ShardUndo.hand_over``. If that fails, the object is resynced before its next change.
 
@@ -314,7 +343,11 @@ class Leases:
             lease.finish(0)
 
     def tick(self) -> None:
-        """Repeats the revocations that have failed."""
+        """Repeats the revocations that have failed, and forgets idle objects of volume leases."""
+        if len(self._ours) > len(self.held) + IDLE_MAX:
+            self._ours.intersection_update((*self.held, *self._primary.queues.busy_oids()))
+        if self.granted_volumes.unreached:
+            self.granted_volumes.tick()
         if self.unreached:
             unreached, self.unreached = self.unreached, []
             for lease in unreached:

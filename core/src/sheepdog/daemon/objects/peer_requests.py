@@ -19,6 +19,7 @@ from sheepdog.daemon.objects.primary import PlainChange
 from sheepdog.daemon.objects.reads import is_too_long
 from sheepdog.daemon.objects.replica import Replica
 from sheepdog.daemon.objects.striped import unpack_pieces
+from sheepdog.daemon.objects.volume_leases import is_volume
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.retries import as_of
@@ -35,7 +36,7 @@ from sheepdog.wire.results import Result
 
 _Serve: TypeAlias = Callable[[ClientConnection, Request], None]
 _Handler: TypeAlias = Callable[[ClientConnection, Request, Done], None]
-_READS = frozenset({Op.READ_PEER, own.FORWARD_READ, own.STRIP_STATE})  # their responses have a body
+_READS = frozenset({Op.READ_PEER, own.FORWARD_READ, own.STRIP_STATE, own.LEND})  # their responses have a body
 
 
 class PeerRequests:
@@ -364,14 +365,19 @@ class PeerRequests:
 
     def _grant_lease(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         lease, lessee = messages.LeaseRequest.of(request), self._fences.sender(connection)
-        if lessee is None:
+        if lessee is None or lessee == self._state.me.id:
             respond(Result.INVALID_PARMS, None)
+        elif not is_volume(lease.oid):
+            self._gateway.leases.grant(lease.oid, lessee, lease.number, lambda result: respond(result, b""))
         else:
-            self._gateway.leases.grant(lease.oid, lessee, lease.number, lambda result: respond(result, None))
+            link = self._gateway.peers.link(lessee)
+            respond(*self._gateway.leases.granted_volumes.grant(lease.oid, link, lease.number))
 
     def _return_lease(self, _: ClientConnection, request: Request, respond: Done) -> None:
         lease = messages.LeaseRequest.of(request)
-        self._gateway.leases.release(lease.oid, lease.number, lambda result: respond(result, None))
+        leases = self._gateway.leases
+        release = leases.held_volumes.release if is_volume(lease.oid) else leases.release
+        release(lease.oid, lease.number, lambda result: respond(result, None))
 
 
 def _has_no_store(connection: ClientConnection, request: Request, respond: Done) -> None:

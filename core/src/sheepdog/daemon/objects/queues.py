@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from sheepdog.daemon.runtime.unexpected import failure_result
+from sheepdog.model.ids import VID_SHIFT
 
 Done: TypeAlias = Callable[[int], None]
 Start: TypeAlias = Callable[[Done], None]
@@ -94,12 +95,19 @@ class ObjectQueues:
 
     def __init__(self) -> None:
         self._queues: dict[int, ObjectQueue] = {}
+        self.lent: dict[int, Callable[[int], None]] = {}
+        """By the upper half of their ids, objects whose leases are not in their queues yet (``volume_leases``).
+
+        The function is called before a change enters an empty queue, and may enter it first.
+        """
 
     def join(self, oid: int, span: Span | None) -> bool:
         """Admits the change if it need not wait, and returns whether it did. The caller must then call ``leave``."""
         queue = self._queues.get(oid)
         if queue is None:
             queue = self._queues[oid] = ObjectQueue()
+            if self.lent and oid >> VID_SHIFT in self.lent:
+                self.lent[oid >> VID_SHIFT](oid)
         return not queue.waiting and queue.admit(span)
 
     def enter(self, oid: int, start: Start, done: Done, span: Span | None = None) -> None:
