@@ -16,7 +16,7 @@ ALLOWED = {
     "core/src/sheepdog/toolkit/net/file_ranges.py": (2, "sendfile, whose callers go on with the rest"),
     "core/src/sheepdog/testing/fakes/bad_sectors.py": (2, "it makes reads short"),
     "core/src/sheepdog/testing/kits/cluster_worker.py": (1, "a pipe"),
-    "core/src/sheepdog/testing/kits/store_interface_checks.py": (2, "assertions about the bytes"),
+    "core/src/sheepdog/testing/kits/store_interface_checks.py": (3, "assertions about the bytes"),
     "cli/src/sheepdog_cli/dog/images/opening.py": (2, "streams, which are read until they give nothing"),
     "cli/src/sheepdog_cli/sheep/processes.py": (2, "pipes"),
     "cli/src/sheepdog_cli/sheep/start.py": (1, "a pipe"),
@@ -38,7 +38,7 @@ def test_no_read_can_be_short():
 
 
 def test_the_extensions_report_a_short_read():
-    """Each read in C is compared with the length that was asked for. io_uring only fills the page cache."""
+    """Each read in C is compared with the length that was asked for; for io_uring, ``Ring._end`` does that."""
     reads = {
         path.name: count
         for path in files(".c", ".h")

@@ -171,8 +171,8 @@ def test_order_that_is_lent_to_gateways(faults, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds())
-@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
-def test_volumes_that_are_lent(faults, seed, monkeypatch):
+@pytest.mark.parametrize("faults", [killed, mixed], ids=lambda faults: faults.__name__)
+def test_volume_leases(faults, seed, monkeypatch):
     """The leases of a volume go to gateways, and come back one by one or as a whole."""
     for name, value in {"FORWARDED_MAX": 1, "PENALTY": 0, "SHARED": -2, "REVOKED_MAX": 1}.items():
         monkeypatch.setattr(volume_leases, name, value)

@@ -54,8 +54,8 @@ class Scene(SimpleNamespace):
         return self.gateway.peers.link(self.primary.node.id)
 
     @property
-    def is_lent(self):
-        return bool(self.primary.primary.queues.lent)
+    def is_leased(self):
+        return bool(self.primary.primary.queues.volume_leases)
 
     def hold(self, plane, oid):
         """Starts a change in the object's queue, and returns the list with the function that ends it."""
@@ -145,7 +145,7 @@ async def test_lost_grant(scene, monkeypatch):
         monkeypatch.setattr(volume_leases.HeldVolumes, "_answered", lambda *call: answered(*call[:-1], LOST))
         await it.earn()
 
-        assert it.is_lent and await it.write(it.oids[-1])
+        assert it.is_leased and await it.write(it.oids[-1])
 
 
 async def test_many_exceptions_end_the_lease(scene, monkeypatch):
@@ -155,9 +155,9 @@ async def test_many_exceptions_end_the_lease(scene, monkeypatch):
         await it.earn()
         for oid in it.oids[:2]:
             await it.write(oid, it.primary, Client())
-        await until(lambda: not it.is_lent, "the end of the lease")
+        await until(lambda: not it.is_leased, "the end of the lease")
 
-        assert all([await it.write(oid) for oid in it.oids]) and not it.is_lent
+        assert all([await it.write(oid) for oid in it.oids]) and not it.is_leased
 
 
 async def test_fence_waits_for_the_lessee(scene):
@@ -169,10 +169,10 @@ async def test_fence_waits_for_the_lessee(scene):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(it.primary.gateway.fence, VID)
             await until(lambda: it.gateway.primary.queues.last_waiting(oid), "the revocation")
-            assert it.is_lent
+            assert it.is_leased
             ends[0](0)
 
-        assert not it.is_lent and await it.write(oid)
+        assert not it.is_leased and await it.write(oid)
 
 
 async def test_revocation_is_repeated(scene):
@@ -189,7 +189,7 @@ async def test_revocation_is_repeated(scene):
         with anyio.fail_after(20):
             await it.primary.gateway.fence(VID)
 
-        assert not failures and not it.is_lent
+        assert not failures and not it.is_leased
 
 
 async def test_new_client(scene):
@@ -198,7 +198,7 @@ async def test_new_client(scene):
         await it.earn()
         it.client = Client()
         await it.earn()
-        await until(lambda: not it.is_lent, "the end of the abandoned lease")
+        await until(lambda: not it.is_leased, "the end of the abandoned lease")
         await it.earn()
 
         assert not await it.write(it.oids[-1])
@@ -211,7 +211,7 @@ async def test_new_epoch(scene):
         for plane in it.sheep:
             plane.join([other.node for other in it.sheep], 2, 3)
 
-        assert not it.is_lent and await it.write(it.oids[-1])
+        assert not it.is_leased and await it.write(it.oids[-1])
 
 
 async def test_earlier_release_refuses(scene, monkeypatch):

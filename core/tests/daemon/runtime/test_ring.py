@@ -1,5 +1,6 @@
 """The C code of the io_uring queue reads what ``os.pread`` does."""
 
+import errno
 import os
 import select
 import tempfile
@@ -43,12 +44,9 @@ def test_same_as_pread(batches):
             assert sorted(tag for tag, _ in results) == list(range(started))
             for tag, result in results:
                 fd, buffer, offset, _ = reads[tag]
-                try:
-                    wanted = os.pread(fd, len(buffer), offset)
-                except OSError as error:
-                    assert result == -error.errno
-                else:
-                    assert (result, buffer) == (len(wanted), wanted.ljust(len(buffer), b"\0"))
+                wanted = os.pread(fd, len(buffer), offset) if fd == file.fileno() else None
+                assert result == (-errno.EBADF if wanted is None else len(wanted))
+                assert buffer == (wanted or b"").ljust(len(buffer), b"\0")
 
 
 @pytest.mark.parametrize("wrong", [(0, b"read-only", 0, 1), (0, bytearray(1)), None])

@@ -308,7 +308,11 @@ class Gateway:
             may_lease = is_plain and is_first and known is not None and client is not None
             if link is None or (
                 may_lease
-                and (oid in leases.held or volumes.admit(oid, placement) or leases.asks_first(oid, change.data, placement))
+                and (
+                    oid in leases.held
+                    or volumes.admit(oid, placement)
+                    or leases.asks_first(oid, change.data, placement)
+                )
             ):
                 ordered_here.append(change)
                 continue

@@ -95,7 +95,7 @@ class ObjectQueues:
 
     def __init__(self) -> None:
         self._queues: dict[int, ObjectQueue] = {}
-        self.lent: dict[int, Callable[[int], None]] = {}
+        self.volume_leases: dict[int, Callable[[int], None]] = {}
         """By the upper half of their ids, objects whose leases are not in their queues yet (``volume_leases``).
 
         The function is called before a change enters an empty queue, and may enter it first.
@@ -106,8 +106,8 @@ class ObjectQueues:
         queue = self._queues.get(oid)
         if queue is None:
             queue = self._queues[oid] = ObjectQueue()
-            if self.lent and oid >> VID_SHIFT in self.lent:
-                self.lent[oid >> VID_SHIFT](oid)
+            if self.volume_leases and oid >> VID_SHIFT in self.volume_leases:
+                self.volume_leases[oid >> VID_SHIFT](oid)
         return not queue.waiting and queue.admit(span)
 
     def enter(self, oid: int, start: Start, done: Done, span: Span | None = None) -> None:

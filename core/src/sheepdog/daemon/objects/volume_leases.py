@@ -5,8 +5,8 @@ objects (``leases``). A volume lease stands for those leases, and adds no rule o
 
 * The primary's response lists the *exceptions*: the objects that are busy or marked there. It keeps ordering these.
 * Before anything enters the queue of another object, the primary turns that part into an ordinary lease, revokes it,
-  and makes the object an exception (``ObjectQueues.lent``). The lessee does the same when it gets the revocation, or
-  forwards a change of the object. So its exceptions include all that the primary may be ordering.
+  and makes the object an exception (``ObjectQueues.volume_leases``). The lessee does the same when it gets the
+  revocation, or forwards a change of the object. So its exceptions include all that the primary may be ordering.
 * After many exceptions, or when another lease is asked for, the primary revokes the whole lease. The lessee waits for
   its writes, and then for a response from every node. Until it has answered, the rule above stays in force.
 
@@ -200,13 +200,13 @@ class GrantedVolumes:
             return Result.NETWORK_ERROR, b""
         exceptions = {oid for oid in (*primary.queues.busy_oids(), *marked) if oid >> VID_SHIFT == owner}
         self._granted[owner] = _Granted(link, number, exceptions)
-        primary.queues.lent[owner] = self._wanted
+        primary.queues.volume_leases[owner] = self._wanted
         if len(self._granted) > GRANTED_MAX:
             self._revoke(next(iter(self._granted)))
         return 0, b"".join(map(_OID.pack, sorted(exceptions)))
 
     def _wanted(self, oid: int) -> None:
-        """Is called before a change enters the empty queue of an object of a lent volume."""
+        """Is called before a change enters the empty queue of an object of a leased volume."""
         lease = self._granted[oid >> VID_SHIFT]
         if oid not in lease.exceptions and self._placer.placement(oid).here:
             lease.exceptions.add(oid)
@@ -236,14 +236,14 @@ class GrantedVolumes:
         if response.result:
             self.unreached.append(owner)
             return
-        del self._granted[owner], self._primary.queues.lent[owner]
+        del self._granted[owner], self._primary.queues.volume_leases[owner]
         for done in lease.waiting:
             done(0)
 
     def lapse(self) -> list[Answer]:
         """Ends all leases, because their epoch has. Returns the callbacks that have waited for that."""
         leases, self._granted, self.unreached = self._granted, {}, []
-        self._primary.queues.lent.clear()
+        self._primary.queues.volume_leases.clear()
         return [done for lease in leases.values() for done in lease.waiting]
 
     def tick(self) -> None:

@@ -297,7 +297,7 @@ class InterfaceChecks:
         if (located := direct.locate(KEY, BLOCK, BLOCK)) is not None:
             for file, buffer, offset in located[0]:
                 assert os.preadv(file.fd, (buffer,), offset) == len(buffer)
-            assert located[1:] == (wanted, packed_sums_of(wanted))
+            assert located[1] == wanted and located[2] == packed_sums_of(wanted)
         if (found := direct.file_range(KEY, BLOCK, BLOCK)) is not None:
             ours, theirs = socket.socketpair()
             with ours, theirs:

@@ -45,7 +45,7 @@ class Senders:
     async def aclose(self) -> None:
         """Waits for the work and its callbacks, and ends the threads."""
         try:
-            while self._outstanding:  # noqa: ASYNC110  for about a millisecond, once
+            while self._outstanding:  # for about a millisecond, once
                 await asyncio.sleep(0.001)
         finally:
             for _ in range(self._threads):

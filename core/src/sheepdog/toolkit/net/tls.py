@@ -6,7 +6,7 @@ memory (``ssl.MemoryBIO``), so it works on every event loop and over every trans
 channel and the receiver that negotiates, and point it at a ``TlsChannel`` when both sides have agreed.
 
 Over TCP, another thread encrypts and sends large writes, up to ``TURN_BYTES`` in one *turn*. Two threads must not use a
-TLS session at once, so the event loop *lends* it for the turn, and keeps all writes and events of that time for later.
+TLS session at once, so during a turn the event loop keeps all writes and events for later.
 The end of the connection is one of them: until then, the caller must not reuse a buffer that the thread may be reading.
 
 Its memory is bounded. While reading is paused, at most a few receives of records wait undecoded. The channel is
@@ -125,7 +125,7 @@ class TlsChannel(Channel, Receiver):
         self._unsent: deque[Buffer] = deque()  # waits for a turn
         self._unsent_bytes = 0
         self._was_congested = False  # by these, and the receiver awaits ``writable``
-        self._lent = False  # a turn is running
+        self._in_turn = False  # a turn is running
         self._dropped = False  # nothing more is to be sent
         self._close_due = False  # when all is encrypted
         self._later: list[Callable[[], None]] = []  # the events during this turn
@@ -138,7 +138,7 @@ class TlsChannel(Channel, Receiver):
         if self._closing or not self._established:
             return
         size_bytes = sum(map(len, buffers))
-        if self._lent or self._unsent or (size_bytes >= THREAD_BYTES_MIN and type(self._plain) is TcpChannel):
+        if self._in_turn or self._unsent or (size_bytes >= THREAD_BYTES_MIN and type(self._plain) is TcpChannel):
             self._unsent += buffers
             self._unsent_bytes += size_bytes
             self._next_turn()
@@ -212,20 +212,20 @@ class TlsChannel(Channel, Receiver):
     def feed(self, data: Buffer) -> None:
         """Processes bytes from the peer. Call it for bytes that arrived together with the upgrade to TLS."""
         self._heard = True
-        if self._lent:
+        if self._in_turn:
             self._later.append(partial(self.feed, bytes(data)))
             self._later_bytes += len(data)
             if self._later_bytes > RECORD_BYTES:
                 self._plain.pause_reading()
-            return
-        self._incoming.write(data)
-        self._step()
-        if not self._lent and self._incoming.pending > LEFTOVER_BYTES_MAX:
+        else:
+            self._incoming.write(data)
+            self._step()
+        if not self._in_turn and self._incoming.pending > LEFTOVER_BYTES_MAX:
             self._fail(TransportError(f"{self.remote} kept sending while reading was paused"))
 
     def finished(self) -> None:
         """See ``Receiver``. A peer that has closed its side of TLS cleanly can still receive responses."""
-        if self._lent:
+        if self._in_turn:
             self._later.append(self.finished)
         elif not self._finished and not self._close_due:  # else the receiver closes
             self._encrypt_unsent()
@@ -239,7 +239,7 @@ class TlsChannel(Channel, Receiver):
         if self._ended:
             return
         self._drop()
-        if self._lent:
+        if self._in_turn:
             self._later.append(partial(self.closed, error))
             return
         self._ended = self._closing = True
@@ -262,7 +262,7 @@ class TlsChannel(Channel, Receiver):
         """Advances the handshake and the decryption as far as the received bytes allow."""
         if self._stepping or self._closing:
             return
-        assert not self._lent, "another thread uses the TLS session"
+        assert not self._in_turn, "another thread uses the TLS session"
         self._stepping = True
         try:
             if self._receiver is None:
@@ -312,7 +312,7 @@ class TlsChannel(Channel, Receiver):
                 receiver.buffer_updated(filled)
 
     def _resume(self) -> None:
-        if self._lent:
+        if self._in_turn:
             self._later.append(self._resume)
         elif not self._paused and not self._closing:
             self._plain.resume_reading()
@@ -348,7 +348,7 @@ class TlsChannel(Channel, Receiver):
     def _next_turn(self) -> None:
         """Encrypts the next of the waiting bytes, unless the session is in use."""
         plain, unsent = self._plain, self._unsent
-        if self._lent or self._stepping or self._dropped:
+        if self._in_turn or self._stepping or self._dropped:
             return
         assert type(plain) is TcpChannel, "only writes to TCP wait"
         if self._unsent_bytes < THREAD_BYTES_MIN:
@@ -363,7 +363,7 @@ class TlsChannel(Channel, Receiver):
             buffers.append(buffer)
             room -= len(buffer)
         self._unsent_bytes -= TURN_BYTES - room
-        self._lent = True
+        self._in_turn = True
         plain.senders.submit(partial(self._turn, buffers, plain.lend_socket()), self._turn_ended)
 
     def _turn(self, buffers: list[Buffer], socket_fd: int | None) -> list[Buffer]:
@@ -385,7 +385,7 @@ class TlsChannel(Channel, Receiver):
         return left
 
     def _turn_ended(self, error: Exception | None, left: list[Buffer]) -> None:
-        self._lent = False
+        self._in_turn = False
         if error is not None:
             self._error, self._closing = TransportError(f"TLS connection with {self.remote} failed: {error}"), True
             self.abort()
@@ -395,14 +395,14 @@ class TlsChannel(Channel, Receiver):
         paused, self._later_bytes = self._later_bytes > RECORD_BYTES, 0
         if paused:
             events.append(self._resume)
-        for event in (*events, self._go_on):
+        for event in (*events, self._after_turn):
             try:
                 event()  # it waits again if an earlier one has begun the next turn
             except Exception:
                 logger.exception("the receiver of %s failed", self.remote)
                 self._plain.abort()
 
-    def _go_on(self) -> None:
+    def _after_turn(self) -> None:
         self._next_turn()
         self._close_if_due()
         if self._was_congested and self._unsent_bytes <= TURN_BYTES:
@@ -418,7 +418,7 @@ class TlsChannel(Channel, Receiver):
             self._encrypt_here(buffers, size_bytes)
 
     def _close_if_due(self) -> None:
-        if self._close_due and not self._lent:
+        if self._close_due and not self._in_turn:
             self._close_due = False
             self._encrypt_unsent()
             with suppress(ssl.SSLError, ValueError):  # the peer's close_notify or the handshake is outstanding
