@@ -14,7 +14,7 @@ from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.attribute import Attribute
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.features import KNOWN, Feature, FeatureSet
-from sheepdog.model.ids import data_oid, inode_oid, is_inode, vid_of
+from sheepdog.model.ids import data_oid, index_of, inode_oid, is_inode, ledger_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.testing.fakes.cluster import MemorySession
 from sheepdog.testing.simulation import SimulatedStoreDirectory
@@ -55,7 +55,7 @@ async def build(simulation, nodes=3, redundancy="2", **format_options):
     await simulation.start(nodes)
     await simulation.format(copies=2, shift=20, **format_options)
     one = api(simulation, 0)
-    first = (await one.create_volume("disk", 16 * MiB, redundancy=redundancy)).vid
+    first = (await one.create_volume("disk", 128 * MiB, redundancy=redundancy)).vid
     await write(simulation, "disk", 0, b"a" * BLOCK)
     await age(one, 1)
     return one, first
@@ -172,7 +172,8 @@ def test_absent_replicas_keep_a_vid(absent):
             await age(one, 1)
         if absent == "object":
             away = min({1, 2, 3} - {away, holder(inode_oid(owner))})
-        index = next(index for index in range(1, 16) if holder(data_oid(owner, index)) == away)
+        oids = (data_oid(owner, index) for index in range(1, 128))
+        index = index_of(next(oid for oid in oids if holder(oid) == holder(ledger_oid(oid)) == away))
         await write(simulation, "disk", index * MiB, b"b" * BLOCK)
         await age(one, 1)
         await simulation.kill(away)
@@ -183,6 +184,23 @@ def test_absent_replicas_keep_a_vid(absent):
         await simulation.settled()
         await passes()
         assert await read(simulation, "disk", index * MiB, BLOCK) == b"b" * BLOCK
+
+    run(scenario)
+
+
+def test_an_object_that_no_map_names_keeps_its_vid(monkeypatch):
+    """Only the sweep may decide that it is an orphan, because that reads every replica of the maps."""
+    monkeypatch.setattr(Sweeper, "sweep", lambda _: trio.sleep(0))
+
+    async def scenario(simulation):
+        one, _ = await build(simulation)
+        oid = data_oid((await one.get_volume("disk")).vid, 5)
+        await simulation.client("classic").create(oid, b"late")
+        owner, empty = await age(one, 2)
+        await passes()
+
+        assert (owner in table(simulation).spent, empty in table(simulation).spent) == (False, True)
+        assert oid in {key.oid for key in stored_keys(simulation)}
 
     run(scenario)
 

@@ -29,6 +29,8 @@ from scenes import (
 )
 
 from sheepdog.client import admin
+from sheepdog.client.management import Client
+from sheepdog.daemon.catalog.spending import DELETIONS_MAX
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, is_inode
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
@@ -340,10 +342,32 @@ def test_numbers(fresh_cluster: Callable[..., SheepCluster]) -> None:
     cluster.dog("vdi", "snapshot", "-s", "later", top)
     assert vid_of_name(cluster, top) == 10
     assert header_of(cluster, top, tag="later").snap_id == len(expected)
-    assert kinds(cluster)["inode"] == 1 + len(expected) + 1, "inodes of deleted volumes remain"
+    assert cluster.thin or kinds(cluster)["inode"] == 1 + len(expected) + 1, "inodes of deleted volumes remain"
     cluster.dog("vdi", "delete", neighbour)
     cluster.dog("vdi", "create", neighbour, "1M")
     assert vid_of_name(cluster, neighbour) == 11, "ffffff was used"
+
+
+def test_deleted_snapshots_lose_their_inodes(fresh_cluster: Callable[..., SheepCluster]) -> None:
+    """In a thin cluster their vids stay in use without them, also after the node was killed."""
+    cluster = fresh_cluster(1, thin=True)
+    cluster.format("-z", "20")
+    cluster.dog("vdi", "create", "disk", "1M")
+    write(cluster, "disk", 0, b"kept")
+    first = vid_of_name(cluster, "disk")
+    with Client(cluster.address()) as client:
+        for _ in range(DELETIONS_MAX):
+            client.wait(client.delete_snapshot(client.take_snapshot("disk", "old")))
+    wait_until(
+        lambda: kinds(cluster)["inode"] == 2, "only the first and the working vid to have an inode", timeout_s=90
+    )
+    cluster.kill(0)
+    cluster.restart(0)
+    cluster.dog("vdi", "snapshot", "-s", "new", "disk")
+
+    assert vid_of_name(cluster, "disk") == first + DELETIONS_MAX + 1
+    assert header_of(cluster, "disk", tag="new").snap_id == DELETIONS_MAX + 1
+    assert read(cluster, "disk", 0, 4, tag="new") == b"kept"
 
 
 def test_missing_volume(cluster: SheepCluster) -> None:
