@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -10,7 +11,7 @@ import anyio
 import pytest
 
 from sheepdog.contracts.incoming import Gathered, Incoming
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery import shared_state
 from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.recovery.run import fetch_loop
@@ -120,6 +121,29 @@ async def test_old_copies_do_not_win(make_store):
         await w.recovered()
         assert {digest(w.content(number, oid)) for number in w.holders(oid)} == {digest(new)}
         assert len(w.holders(oid)) == 2
+
+
+@pytest.mark.parametrize("fate", ["removed", "created"])
+async def test_object_that_is_missed_no_longer(make_store, fate):
+    """The node stops reporting it as missing without a change of members, and the epoch becomes clean."""
+    async with world(3, make_store) as w:
+        oid, alone = w.object_on(0, 1), w.sheep[2]
+        await w.change(0, 1, 2)
+        await left_behind(w, 2, oid, random_bytes(1, OBJECT))
+        await w.change(2)
+        await w.recovered()
+        assert alone.recovery.status().unfinished
+
+        if fate == "removed":
+            with suppress(ObjectNotFound):
+                await alone.objects.remove(oid)
+        else:
+            await alone.objects.create(oid, 0, random_bytes(2, OBJECT))
+            assert await alone.recovery.missing.fetched(oid, REPLICA) == 0
+
+        with anyio.fail_after(10):
+            while not alone.recovery.whole():
+                await anyio.sleep(0.01)
 
 
 async def test_wildcard_takes_what_there_is(make_store):

@@ -142,7 +142,7 @@ class Recovery:
         self._references = references = ReferenceChecker(shared, gateway)
         self._salvage = salvage = Salvage(shared, finder, references)
         standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)
-        self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake)
+        self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake, self._finish)
         patcher = Patcher(shared, finder, references, batches)
         resyncer = Resyncer(shared, missing, references, finder, patcher, salvage, inspect_all)
         self.resyncer = None if is_gateway else resyncer
@@ -217,9 +217,14 @@ class Recovery:
         """Schedules a sweep for orphans, and recovers again if missing shards belonged to a deleted volume."""
         self._run.deleted_meanwhile = self._run.active
         if not self._run.active and any(self._references.deleted(vid_of(key.oid)) for key in self.missing.in_vain):
-            self.membership_changed(self._state.ring, False)
+            self._finish()
         if self.shared.has_disks:
             self.sweeper.soon()
+
+    def _finish(self) -> None:
+        """Repeats a recovery that has ended with missing shards, so that the epoch can become clean."""
+        if not self._run.active and self._state.status is OK:
+            self.membership_changed(self._state.ring, False)
 
     def vids_spent(self, vids: set[int]) -> None:
         """See ``interfaces.Recovery``."""
@@ -430,5 +435,4 @@ class Recovery:
         """Records a removal before it is made, so that older versions of the object cannot come back."""
         if self.shared.progress.clean_epoch != self._state.epoch or self._run.active:
             self.shared.notes.note_removal(key.oid, self._state.epoch)
-        self.missing.todo.pop(key, None)
-        self.missing.no_room.pop(key, None)
+        self.missing.forget(key)

@@ -50,6 +50,7 @@ class Missing(Part):
     """The shards that this node lacks.
 
     :param _all_tried: is called when nothing is left to be recovered.
+    :param _none_in_vain: is called when the last shard that could not be recovered is here after all, or is not needed.
     """
 
     _references: ReferenceChecker
@@ -57,6 +58,7 @@ class Missing(Part):
     _salvage: Salvage
     _standby_shards: StandbyShards
     _all_tried: Callable[[], None]
+    _none_in_vain: Callable[[], None]
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -124,10 +126,16 @@ class Missing(Part):
         """Takes the shards that a batch has recovered off the list."""
         for key in keys:
             self._shared.standby.copied(key)
-            self.todo.pop(key, None)
-            self.no_room.pop(key, None)
+            self.forget(key)
         if not self.todo:
             self._all_tried()
+
+    def forget(self, key: ShardKey) -> None:
+        """The shard is here, or no node needs it."""
+        self.todo.pop(key, None)
+        self.no_room.pop(key, None)
+        if self.in_vain.pop(key, self) is not self and not self.in_vain:
+            self._none_in_vain()
 
     def request_resync(self, oid: int, done: Fetched) -> None:
         """Has the object's primary rebuild its missing shards, and calls ``done(result)``."""
@@ -159,10 +167,11 @@ class Missing(Part):
                 if result == Result.NO_SPACE:
                     self.no_room[key] = None
                 if result not in _AGAIN:
-                    if result and result != Result.NO_OBJ:
-                        # The shard exists and is missing here, so no node may delete stale versions yet.
+                    if result in (0, Result.NO_OBJ):
+                        self.forget(key)
+                    else:  # the shard exists and is missing here, so no node may delete stale versions yet
                         self.in_vain[key] = None
-                    self.todo.pop(key, None)
+                        self.todo.pop(key, None)
                     if not self.todo:
                         self._all_tried()
                 for done in self._fetching.pop(key, ()):
