@@ -1,6 +1,6 @@
 """Measures Sheepdog and prints the Markdown tables of docs/performance.md, which also describes the method.
 
-All subcommands except 'classic' and 's3' need root and fio. Data goes to $TMPDIR; progress goes to standard error.
+All subcommands except 'classic' and 's3' need root, most also fio. Data goes to $TMPDIR, progress to standard error.
 """
 
 from __future__ import annotations
@@ -12,10 +12,23 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from . import absence, census, ceph, disruptions, events, full_node, main_table, many_volumes, nvme, recovery, space
+from . import (
+    absence,
+    ageing,
+    census,
+    ceph,
+    disruptions,
+    events,
+    full_node,
+    main_table,
+    many_volumes,
+    nvme,
+    recovery,
+    space,
+)
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
@@ -37,6 +50,13 @@ from .s3 import s3_bucket
 from .sites import parse_systems, remove_sites
 
 MAIN_DEFAULTS = {"systems": "disk,ceph", "wide_size": main_table.WIDE_MIB, "keep": None, "no_restart": False}
+AGEING_OPTIONS = {
+    "nights": "each with a backup, two mirror runs, a clone and a deleted snapshot of a busy volume",
+    "snapshots": "that the idle volumes take and delete together",
+    "volumes": "that are idle",
+    "reboots": "of a host",
+    "disks": "that are replaced",
+}
 CODED = ["-c", "2:1"]
 DISRUPTED = (
     ("4 hosts", 4, 1, 1, ()),
@@ -189,6 +209,11 @@ class Bench:
         """commands among many volumes and snapshots; each volume has 1 MiB of the size"""
         return many_volumes.measure(self.sheepdog(Checkout()), self.size_bytes // MiB)
 
+    def ageing(self) -> str:
+        """a cluster after many snapshots, backups, clones, reboots and replacements, beside its first day"""
+        age = ageing.Age(**{name: getattr(self.arguments, name) for name in AGEING_OPTIONS})
+        return ageing.measure(self.stack, self.directory(), age)
+
     def classic(self) -> str:
         """sheep -n with the classic protocol and cached data, also for two checkouts"""
         clusters = {
@@ -238,6 +263,7 @@ SUBCOMMANDS = {
     "events": Subcommand(Bench.events, (), 1024 * 1024),
     "node": Subcommand(Bench.node, (), 4096 * 1024, 60),
     "volumes": Subcommand(Bench.volumes, (), 5000),
+    "ageing": Subcommand(Bench.ageing, (), 0),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
@@ -303,6 +329,9 @@ def parse_arguments() -> argparse.Namespace:
         sub = subparsers.add_parser(name, parents=[common], help=subcommand.measure.__doc__)
         if name == "main":
             add_main_options(sub)
+        for option, default in asdict(ageing.Age()).items() if name == "ageing" else ():
+            text = f"{AGEING_OPTIONS[option]} (default: %(default)s)"
+            sub.add_argument(f"--{option}", type=positive(int), default=default, metavar="COUNT", help=text)
         if subcommand.takes_checkouts:
             sub.add_argument("checkouts", nargs="*", type=Path, help="the changed source tree, then the baseline")
         if subcommand.rows:
@@ -318,6 +347,8 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if len(arguments.checkouts) > 2:
         parser.error("name at most two checkouts")
+    if arguments.name == "ageing" and arguments.snapshots % arguments.volumes:
+        parser.error("the number of snapshots must be a multiple of that of the volumes")
     if (arguments.size or 0) % 4 or arguments.wide_size % 4:
         parser.error("a size must be a multiple of 4")
     return arguments

@@ -32,13 +32,14 @@ def measure(cluster: Sheepdog, count: int) -> str:
                 print(f"{numbers.stop} volumes", file=sys.stderr)
             made = wanted
             wait_for(cluster.idle, "the servers did not become idle")
-            columns.append(_commands(api, cluster.pids(), cluster.network.host(1), f"probe{wanted}"))
+            columns.append(command_costs(api, cluster.pids(), cluster.network.host(1), f"probe{wanted}"))
     few, many = columns
     lines = [[name, *map(significant, (few[name], many[name], many[name] / few[name]))] for name in few]
     return markdown(["command", *(f"{number:,} volumes, CPU ms" for number in counts), "ratio"], lines, 1)
 
 
-def _commands(api: Client, pids: list[int], host: str, prefix: str) -> dict[str, float]:
+def command_costs(api: Client, pids: list[int], host: str, prefix: str, repeats: int = REPEATS) -> dict[str, float]:
+    """The median milliseconds of these processes for each command. The volumes begin with ``prefix``."""
     commands: dict[str, Callable[[str], object]] = {
         "create a volume": lambda name: api.create_volume(name, MiB),
         "take a snapshot": lambda name: api.take_snapshot(name, "s"),
@@ -49,7 +50,7 @@ def _commands(api: Client, pids: list[int], host: str, prefix: str) -> dict[str,
         "delete a volume": lambda name: api.wait(api.delete_volume(name)),
     }
     times: dict[str, list[float]] = {title: [] for title in commands}
-    for number in range(REPEATS):
+    for number in range(repeats):
         for title, command in commands.items():
             began = cpu_s(pids)
             command(f"{prefix}-{number}")

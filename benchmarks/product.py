@@ -18,7 +18,7 @@ from .programs import BenchmarkError, Checkout, kill_host, run, wait_for
 
 
 class Sheepdog(Cluster):
-    """One sheep on each host, except on the last ``spare`` ones.
+    """One sheep on each host from ``first`` on, except on the last ``spare`` ones.
 
     With ``system``, the base directories lie there, and each sheep gets a ``--disk`` below ``directory``.
     """
@@ -32,14 +32,15 @@ class Sheepdog(Cluster):
         spare: int = 0,
         *,
         system: Path | None = None,
+        first: int = 0,
     ) -> None:
         super().__init__(network, directory)
         self.checkout, self._system = checkout, system
         self.members: list[int] = []
-        self._token = re.findall(r"sheep1_\S+", self._set_up(0, "init", *init_options))[0]
-        for index in range(1, network.count - spare):
+        self._token = re.findall(r"sheep1_\S+", self._set_up(first, "init", *init_options))[0]
+        for index in range(first + 1, network.count - spare):
             self.join(index)
-        self.nbd: str = tomllib.loads(self._config(0).read_text())["nbd"].partition(",")[0]
+        self.nbd: str = tomllib.loads(self.config(first).read_text())["nbd"].partition(",")[0]
 
     def data_directory(self, index: int) -> Path:
         return (self._system or self.directory) / f"data{index}"
@@ -48,7 +49,7 @@ class Sheepdog(Cluster):
         """The objects of a host lie below this directory."""
         return self.directory / f"disk{index}" if self._system else self.data_directory(index)
 
-    def _config(self, index: int) -> Path:
+    def config(self, index: int) -> Path:
         return self.directory / f"config{index}" / "sheep.toml"
 
     def _set_up(self, index: int, verb: str, *words: str) -> str:
@@ -58,7 +59,7 @@ class Sheepdog(Cluster):
             words = ("--disk", str(self.disk(index)), *words)
         return run(
             *self.network.command(index), self.checkout.sheep, verb, "--address", self.network.host(index),
-            "--directory", self.data_directory(index), "--config", self._config(index), "--no-service", "--yes", *words,
+            "--directory", self.data_directory(index), "--config", self.config(index), "--no-service", "--yes", *words,
             environment=self.checkout.environment,
         )  # fmt: skip
 
@@ -68,7 +69,7 @@ class Sheepdog(Cluster):
     def restart(self, index: int, wrapper: Sequence[str] = ()) -> None:
         """Starts the sheep of a host again, with ``wrapper`` in front of its command."""
         command = [*self.network.command(index), *wrapper]
-        run(*command, self.checkout.sheep, "--config", self._config(index), environment=self.checkout.environment)
+        run(*command, self.checkout.sheep, "--config", self.config(index), environment=self.checkout.environment)
 
     def stop(self) -> None:
         try:
@@ -85,8 +86,12 @@ class Sheepdog(Cluster):
 
     def configure_no_scrub(self, index: int) -> None:
         """From its next start on, the sheep runs no scrub, which would begin after ten minutes."""
-        with self._config(index).open("a") as config:
-            config.write('scrub = "interval=0"\n')
+        self.configure(index, 'scrub = "interval=0"')
+
+    def configure(self, index: int, line: str) -> None:
+        """Adds a line to the configuration of a host, for its next start."""
+        with self.config(index).open("a") as config:
+            config.write(f"{line}\n")
 
     def stop_scrubbing(self, index: int, *, until_healthy: bool = True) -> None:
         """Restarts the sheep of a host without its scrub."""
@@ -96,9 +101,9 @@ class Sheepdog(Cluster):
         if until_healthy:
             self.wait_healthy(pause_s=1)
 
-    def dog(self, *words: object) -> str:
-        environment = self.checkout.environment | {"SHEEPDOG_CONFIG": str(self._config(0))}
-        return run(*self.network.command(0), self.checkout.dog, *words, environment=environment)
+    def dog(self, *words: object, host: int = 0) -> str:
+        environment = self.checkout.environment | {"SHEEPDOG_CONFIG": str(self.config(host))}
+        return run(*self.network.command(host), self.checkout.dog, *words, environment=environment)
 
     def wait_members(self, count: int) -> None:
         wait_for(lambda: len(self.dog("node", "list", "-r").splitlines()) == count, "the members did not change")

@@ -40,12 +40,12 @@ def run(*words: object, environment: Mapping[str, str] | None = None, timeout_s:
     return done.stdout
 
 
-def wait_for(condition: Callable[[], bool], failure: str) -> None:
+def wait_for(condition: Callable[[], bool], failure: str, pause_s: float = POLL_S) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
             raise BenchmarkError(f"{failure} within {TIMEOUT_S} s")
-        time.sleep(POLL_S)
+        time.sleep(pause_s)
 
 
 class Checkout:
@@ -121,10 +121,10 @@ def kill_host(network: Network, index: int, how: signal.Signals = signal.SIGKILL
         time.sleep(0.05)
 
 
-def received_bytes(network: Network) -> int:
-    """What all hosts have received so far."""
+def received_bytes(network: Network, among: Sequence[int] = ()) -> int:
+    """What these hosts, or all, have received so far."""
     show = ("-s", "-j", "link", "show", "wire")
-    links = (json.loads(run("ip", "-n", network.namespace(host), *show)) for host in range(network.count))
+    links = (json.loads(run("ip", "-n", network.namespace(host), *show)) for host in among or range(network.count))
     return sum(link[0]["stats64"]["rx"]["bytes"] for link in links)
 
 

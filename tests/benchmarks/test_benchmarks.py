@@ -78,6 +78,7 @@ def test_classic_checkouts(tmp_path):
         pytest.param("events", 4, marks=pytest.mark.soak),
         pytest.param("node --size 400", 5, marks=pytest.mark.soak),
         pytest.param("volumes", 7, marks=pytest.mark.soak),
+        pytest.param("ageing --nights 2 --snapshots 4 --volumes 2 --reboots 1 --disks 1", 26, marks=pytest.mark.soak),
         pytest.param("shards", 1, marks=pytest.mark.soak),
         pytest.param("snapshots", 1, marks=pytest.mark.soak),
         ("s3 --rows put1,new16,get16", 3),
@@ -136,6 +137,8 @@ def test_kept_cluster(hosts, tmp_path):
         ("main --wide-size 6", "a multiple of 4"),
         ("remove docs", "docs has no kept cluster"),
         ("main --rows w2", "there is no row 'w2'; choose from w1,"),
+        ("ageing --nights 0", "invalid number value: '0'"),
+        ("ageing --snapshots 150", "a multiple of that of the volumes"),
         ("all --rounds 0", "invalid number value: '0'"),
     ],
 )

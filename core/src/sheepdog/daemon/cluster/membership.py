@@ -130,7 +130,9 @@ class Membership(Joining):
         states, unfinished = inventory(self.state.vdis)
         first, *others = messages.inventory_chunks(states)
         greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata, server=server)
-        return greeting.pack(), messages.inventory_messages(others)
+        packed, further = greeting.pack(), messages.inventory_messages(others)
+        logger.info("joining with a greeting of %d bytes", len(packed) + sum(map(len, further)))
+        return packed, further
 
     async def _load(self) -> None:
         """Loads the state from this sheep's own disks."""
