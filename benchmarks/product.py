@@ -20,7 +20,8 @@ from .programs import BenchmarkError, Checkout, kill_host, run, wait_for
 class Sheepdog(Cluster):
     """One sheep on each host from ``first`` on, except on the last ``spare`` ones.
 
-    With ``system``, the base directories lie there, and each sheep gets a ``--disk`` below ``directory``.
+    With ``system``, the base directories lie there, and each sheep gets a ``--disk`` below ``directory``. With
+    several ``nodes``, each host has so many disks there, and a sheep for each.
     """
 
     def __init__(
@@ -33,9 +34,10 @@ class Sheepdog(Cluster):
         *,
         system: Path | None = None,
         first: int = 0,
+        nodes: int = 1,
     ) -> None:
         super().__init__(network, directory)
-        self.checkout, self._system = checkout, system
+        self.checkout, self._system, self._nodes = checkout, system, nodes
         self.members: list[int] = []
         self._token = re.findall(r"sheep1_\S+", self._set_up(first, "init", *init_options))[0]
         for index in range(first + 1, network.count - spare):
@@ -54,12 +56,16 @@ class Sheepdog(Cluster):
 
     def _set_up(self, index: int, verb: str, *words: str) -> str:
         self.members.append(index)
-        if self._system:
+        places: list[object] = ["--directory", self.data_directory(index)]
+        if self._nodes > 1:
             self.disk(index).mkdir()
-            words = ("--disk", str(self.disk(index)), *words)
+            places = ["--processes", *(f"--disk={self.disk(index) / str(node)}" for node in range(self._nodes))]
+        elif self._system:
+            self.disk(index).mkdir()
+            places += ["--disk", self.disk(index)]
         return run(
             *self.network.command(index), self.checkout.sheep, verb, "--address", self.network.host(index),
-            "--directory", self.data_directory(index), "--config", self.config(index), "--no-service", "--yes", *words,
+            *places, "--config", self.config(index), "--no-service", "--yes", *words,
             environment=self.checkout.environment,
         )  # fmt: skip
 

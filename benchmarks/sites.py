@@ -34,6 +34,7 @@ class Kind(NamedTuple):
     title: str
     checkout: Checkout | None  # None for Ceph
     separate_disk: bool
+    nodes: int = 1  # on each host
 
 
 def parse_systems(text: str) -> list[Kind]:
@@ -48,8 +49,13 @@ def parse_systems(text: str) -> list[Kind]:
             kinds.append(
                 Kind(word, checkout.name + " without `--disk`" * (layout == "plain"), checkout, layout == "disk")
             )
+        elif found := re.fullmatch(r"nodes([2-9])", layout):
+            checkout = Checkout(Path(path) if path else None)
+            kinds.append(Kind(word, f"{checkout.name} with {found[1]} nodes", checkout, True, int(found[1])))
         else:
-            raise BenchmarkError(f"there is no system {word!r}; choose from disk, plain, disk@PATH, plain@PATH, ceph")
+            raise BenchmarkError(
+                f"there is no system {word!r}; choose from disk, plain, disk@PATH, plain@PATH, nodes2 to nodes9, ceph"
+            )
     return kinds
 
 
@@ -75,7 +81,7 @@ class Site:
                 room_bytes = 2 * self.sizes[0] + self.sizes[1] // 1024
                 self.cluster = ceph.Ceph(self.network, self.directory, room_bytes, system)
             else:
-                cluster = Sheepdog(self.network, self.directory, kind.checkout, system=system)
+                cluster = Sheepdog(self.network, self.directory, kind.checkout, system=system, nodes=kind.nodes)
                 for host in cluster.members:
                     cluster.configure_no_scrub(host)
                 self.cluster = cluster

@@ -62,6 +62,7 @@ CHAPTERS = {
     ),
     "Front ends": (
         "sheepdog.contracts.frontend",
+        "sheepdog.contracts.siblings",
         "sheepdog.contracts.overview",
         "sheepdog.model.attachments",
         "sheepdog.contracts.orders",

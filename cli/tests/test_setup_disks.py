@@ -197,3 +197,23 @@ def test_paths_mean_what_they_do_in_the_shell(tmp_path, monkeypatch):
 def test_help_fits_a_terminal(verb):
     """No line has more than 80 columns."""
     assert max(map(len, (command.help_text(verb) if verb else help_text()).splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    ("kind", "cores", "words", "suggested"),
+    [
+        ("nvme", 4, "--disk one --disk two", True),
+        ("nvme", 3, "--disk one --disk two", False),
+        ("hdd", 64, "--disk one --disk two", False),
+        ("", 64, "--disk one --disk two", False),
+        ("ssd", 64, "--disk one", False),
+        ("ssd", 64, "--processes --disk one --disk two", False),
+    ],
+)
+def test_processes_are_suggested(set_up, monkeypatch, capsys, kind, cores, words, suggested):
+    """Only for several fast disks, and if the guests keep half of the cores."""
+    monkeypatch.setattr("sheepdog_cli.sheep.setup.choices.class_of_disk", lambda *_: kind)
+    monkeypatch.setattr("os.cpu_count", lambda: cores)
+
+    assert set_up(*words.split()) is None
+    assert ("With --processes" in capsys.readouterr().out) == suggested

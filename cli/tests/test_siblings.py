@@ -39,8 +39,8 @@ def test_what_each_gets() -> None:
     fronts = [[f"{front.name}:{front.options}" for front in one.front_ends] for one in family]
     assert fronts == [
         ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9540", "web:8080"],
-        ["nbd:10809", "metrics:[::1]:9541"],
-        ["nbd:10809", "metrics:[::1]:9542"],
+        ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9541"],
+        ["nbd:10809", "nbd:unix:/run/nbd", "metrics:[::1]:9542"],
     ]
     assert all(one.shares_ports and one.pid_file is None and one.zone == 3 for one in family)
 

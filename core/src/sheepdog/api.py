@@ -72,6 +72,7 @@ from sheepdog.contracts.services import (
     Volumes,
     completed,
 )
+from sheepdog.contracts.siblings import Siblings
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
 from sheepdog.contracts.store_interfaces import (
@@ -446,6 +447,7 @@ __all__ = [
     "ShardVersion",
     "ShardWrite",
     "SheepdogError",
+    "Siblings",
     "Span",
     "Staged",
     "StoppedDisk",

@@ -15,14 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.client.nbd import NbdClient
+from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.testing.processes.cluster import HOST, run_python, wait_until
 from sheepdog.testing.processes.sheep import ports_in_a_row
+from sheepdog.toolkit.net.handovers import HostSiblings
 
 pytestmark = [pytest.mark.processes]
 
 COUNT = 3
-SERVED = re.compile(r"nbd client \S+ opened disk")
+SERVED = re.compile(r"nbd client \S+ opened (\w+)")
+HOMES = {HostSiblings("", 0, COUNT, None).home_of(name.encode()): name for name in map("disk{}".format, range(20))}
+"""A volume's name for each sheep."""
 
 
 def sheep_with(module: str, constant: str, value: int) -> list[str]:
@@ -39,9 +42,11 @@ class Family:
         self.port = port
         self.nbd_port = nbd_port
         self.pid_path = place / "pid"
+        self.nbd_socket = f"unix:{place / 'nbd'}"
         self.command = run_python(
             "sheepdog_cli.sheep", "--processes", "-n", "-c", f"local:{place / 'cluster'}", "-b", HOST, "-y", HOST,
-            "-p", str(port), "--nbd", f"{HOST}:{nbd_port}", "-P", str(self.pid_path), *map(str, self.paths),
+            "-p", str(port), "--nbd", f"{HOST}:{nbd_port}", "--nbd", self.nbd_socket, "-P", str(self.pid_path),
+            *map(str, self.paths),
         )  # fmt: skip
 
     def start(self) -> subprocess.CompletedProcess[str]:
@@ -92,22 +97,23 @@ def family(tmp_path: Path) -> Iterator[Family]:
 
 
 def test_guests_are_dealt_out(family: Family) -> None:
-    """All listen at one port, and each guest sees the same disk, whichever sheep serves it.
+    """By the shared port or by the socket, all connections of a volume reach one sheep, and each sheep has volumes.
 
     After a shutdown of the cluster, no sheep is started again.
     """
-    family.dog("vdi", "create", "disk", "16M")
     assert len(family.processes()) == family.members() == COUNT
-    for number in range(24):
-        with NbdClient.connect(f"{HOST}:{family.nbd_port}") as guest:
-            guest.go("disk")
-            if number:
-                assert guest.read((number - 1) * 4096, 4096) == bytes([number - 1]) * 4096
-            guest.write(number * 4096, bytes([number]) * 4096)
+    for name in HOMES.values():
+        family.dog("vdi", "create", name, "16M")
+        for number in range(8):
+            address = family.nbd_socket if number % 2 else f"{HOST}:{family.nbd_port}"
+            with NbdClient.connect(address, structured=number % 4 < 2) as guest:
+                guest.go(name + "+reconnect" * (number == 7))
+                if number:
+                    assert guest.read((number - 1) * 4096, 4096) == bytes([number - 1]) * 4096
+                guest.write(number * 4096, bytes([number]) * 4096)
+                assert number % 4 >= 2 or guest.block_status(0, 4096) == [(4096, 0)]
 
-    served = [len(SERVED.findall(log)) for log in family.logs()]
-    assert sum(served) == 24
-    assert sum(count > 0 for count in served) > 1, served
+    assert [SERVED.findall(log) for log in family.logs()] == [[HOMES[number]] * 8 for number in range(COUNT)]
 
     family.dog("cluster", "shutdown")
     wait_until(lambda: not family.pid_path.exists(), "the end of all sheep")
@@ -145,6 +151,27 @@ def test_nobody_is_left(family: Family) -> None:
     wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in sheep), "the end of all sheep")
     family.pid_path.unlink()
     assert all(log.rstrip().endswith("shutdown") for log in family.logs())
+
+
+@pytest.mark.slow
+def test_first_sheep_stands_in(family: Family) -> None:
+    """It serves a volume whose key only it has, and reports a missing one. Further connections stay with the first."""
+    passphrase = family.pid_path.with_name("passphrase")
+    passphrase.touch(0o600)
+    passphrase.write_text("for the test only\n")
+    with NbdClient.connect(family.nbd_socket) as guest, pytest.raises(NbdError):
+        guest.go(HOMES[1])
+    family.dog("vdi", "create", "--encrypted", "--passphrase-file", str(passphrase), HOMES[1], "16M")
+    family.dog("vdi", "key", "load", "--passphrase-file", str(passphrase), HOMES[1])
+
+    with NbdClient.connect(family.nbd_socket) as guest, NbdClient.connect(family.nbd_socket) as second:
+        guest.go(HOMES[1])
+        guest.write(0, b"x" * 4096)
+        family.dog("vdi", "key", "load", "--passphrase-file", str(passphrase), HOMES[1], number=1)
+        second.go(HOMES[1])
+        assert second.read(0, 4096) == b"x" * 4096
+
+    assert [SERVED.findall(log) for log in family.logs()] == [[HOMES[1]] * 2, [], []]
 
 
 @pytest.mark.slow

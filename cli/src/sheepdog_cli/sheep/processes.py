@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
+import secrets
 import select
 import signal
 import sys
@@ -125,7 +126,8 @@ class Family:
     ) -> None:
         """:param writer: the pipe to the process that waits for the start; ``None`` in the foreground."""
         self._config = config
-        self._members = [Member(member) for member in members]
+        name = secrets.token_hex(8)
+        self._members = [Member(replace(one, family=(name, at, len(members)))) for at, one in enumerate(members)]
         self._early = early
         self._writer = writer
         self._manager = ServiceManager(os.environ.pop(VARIABLE, None))

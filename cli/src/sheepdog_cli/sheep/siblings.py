@@ -1,7 +1,8 @@
 """What differs between the sheep of one command (``sheep --processes``): each has a PATH and a port of its own.
 
 All are ordinary members of the cluster, in one failure zone, which the address of their host determines. Guests connect
-to one address: the front ends share a port, and the kernel distributes the connections among them.
+to one address: the front ends share a port, and the kernel distributes the connections among them. NBD then moves
+each connection to the node of its volume.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _NVME_PORT = re.compile(r"((?:advertise=)?(?:[^:=]*|\[.*\]):)?([1-9]\d*)")
 
 
 def siblings(config: SheepConfig) -> list[SheepConfig]:
-    """The configuration of each sheep. Only the first gets what cannot be shared, such as the NBD socket.
+    """The configuration of each sheep. Only the first gets what cannot be shared, such as the web page.
 
     :raises ValueError: the ports would exceed the highest port number.
     """
@@ -67,8 +68,13 @@ def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator
         elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep
             words = _words(front_end.options)
             yield replace(front_end, options=",".join(_next_nvme_port(word, number) for word in words))
-        elif not number or not (front_end.name in ("web", "rest") or names_socket(front_end.options)):
+        elif not number or not _is_only_for_the_first(front_end):
             yield front_end
+
+
+def _is_only_for_the_first(front_end: FrontEndConfig) -> bool:
+    """Only the first listens on NBD's Unix socket too, but it passes connections to the others."""
+    return front_end.name in ("web", "rest") or (front_end.name != "nbd" and names_socket(front_end.options))
 
 
 def _words(options: str) -> list[str]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from sheepdog.contracts.access import AccessPolicy
+from sheepdog.contracts.siblings import Siblings
 from sheepdog.contracts.transport import Transport
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -55,6 +56,8 @@ class Services:
     """
     access: AccessPolicy = field(default_factory=AccessPolicy)
     """Which certificates and local connections the listeners accept (since API 1.2)."""
+    siblings: Siblings | None = None
+    """The other nodes of ``sheep --processes``, for front ends (since API 1.5)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,6 +116,7 @@ class SheepConfig:
     :param dog: how dog is started, for what is scheduled; empty where there is none.
     :param others: further PATHs; each has a sheep of its own in another process.
     :param shares_ports: front ends listen where those of other sheep of this host do.
+    :param family: of such sheep: a name that is unique on this host, the number of this one from 0, and their count.
     :param resume_after_s: a waiting cluster continues after so long if the present hosts have all data; 0: never.
     :param sockets_only: ``--local-access socket``.
     :param nbd_socket: where NBD is served in place of a TCP port without certificates, with local access by socket.
@@ -162,6 +163,7 @@ class SheepConfig:
     nbd_socket: str = field(default="", compare=False)
     file: str | None = field(default=None, compare=False)
     disk_classes: tuple[tuple[str, str], ...] = ()
+    family: tuple[str, int, int] | None = None
 
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"

@@ -103,6 +103,8 @@ from sheepdog.model.settings import REMOVED
 from sheepdog.model.shortages import Shortage
 from sheepdog.plugins import Announcer
 from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
+from sheepdog.toolkit.net.handovers import HostSiblings
+from sheepdog.toolkit.net.tcp import TcpTransport
 from sheepdog.wire.extensions import ACCESS, SCRUB, START_REFUSED
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog.wire.results import Result
@@ -541,6 +543,8 @@ class Sheep:
                     front = sharing
                     stack.push_async_callback(front.aclose)
                 services = replace(self.parts.services, transport=front, shares_ports=self.config.shares_ports)
+                if self.config.family is not None and isinstance(front, TcpTransport):
+                    services = replace(services, siblings=HostSiblings(*self.config.family, front))
                 context = FrontEndContext(
                     services, self.traced_volumes, self.measuring.measure,
                     self.control.overview, self.control.front_end_orders, self.hypervolumes, self._trace, self.batcher,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sheepdog.api import FrontEnd, hookimpl
 
-SHEEPDOG_API = (1, 2)
+SHEEPDOG_API = (1, 5)
 
 
 @hookimpl

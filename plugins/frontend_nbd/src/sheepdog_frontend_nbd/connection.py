@@ -94,6 +94,7 @@ class Negotiates(Protocol):
     """Answers the messages of the negotiation phase."""
 
     zeroes: bool
+    chosen: bytes | None
     spawn: Spawn
 
     def client_flags(self, flags: int) -> None: ...
@@ -317,6 +318,11 @@ class Connection:
         """Whether the client may still be there, although nothing is read."""
         self.channel.is_there()  # the channel then notices a connection that has ended
         return not (self._closing or self._finished)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the client is connected, and all its bytes so far are decoded."""
+        return not (self._closing or self._finished or self.decoder.waiting)
 
     def resume(self) -> None:
         """Resumes reading after ``hold``."""

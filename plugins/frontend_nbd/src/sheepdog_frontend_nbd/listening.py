@@ -25,6 +25,7 @@ class Listening:
         self._transport = services.transport
         self._policy = services.access
         self._accept = accept
+        self._is_first = services.siblings is None or services.siblings.is_first
         self._listener: Listener | None = None
         self._place = ("", "")  # the address and the group of that listener
         self._changed = anyio.Event()
@@ -37,6 +38,8 @@ class Listening:
         :raises ConfigError: the configured socket cannot be given to its group.
         """
         options, policy = self._options, self._policy
+        if options.address.startswith("unix:") and not self._is_first:
+            return ()  # the first node of the host passes connections to this one
         if not policy.sockets_only or options.address.startswith("unix:") or options.authenticates:
             await self._move(options.address, options.group)
         elif self._place != (

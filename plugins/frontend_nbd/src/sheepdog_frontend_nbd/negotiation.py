@@ -7,7 +7,7 @@ other options are answered at once.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
@@ -45,6 +45,7 @@ from sheepdog_frontend_nbd.protocol import (
     option_reply,
 )
 from sheepdog_frontend_nbd.reconnects import Reconnects
+from sheepdog_frontend_nbd.spreading import Choice
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +90,7 @@ class Negotiation:
     :param changed_blocks: without it, there are no dirty bitmaps.
     :param reconnects: shared by all connections of a server.
     :param resize: without it, exports are not rounded up to whole sectors.
+    :param moves: is asked once, when the client chooses an export, and returns whether another node has taken over.
     """
 
     def __init__(
@@ -106,7 +108,10 @@ class Negotiation:
         changed_blocks: ChangedBlocks | None = None,
         reconnects: Reconnects | None = None,
         resize: Resize | None = None,
+        moves: Callable[[Choice], Awaitable[bool]] | None = None,
     ) -> None:
+        self._moves = moves
+        self.chosen: bytes | None = None  # the name of the export that is served
         self._resize = None if read_only else resize
         self._opened = opened
         self._connection = connection
@@ -130,6 +135,11 @@ class Negotiation:
         """The client's side of the greeting."""
         self.zeroes = not flags & HandshakeFlag.NO_ZEROES
 
+    def take_over(self, choice: Choice) -> None:
+        """Continues the negotiation that another node of this host has begun."""
+        self._moves, self.zeroes, self._structured = None, choice.zeroes, choice.structured
+        self.option(choice.code, choice.data)
+
     def option(self, code: int, data: bytes | None) -> None:
         """Answers one option, perhaps later.
 
@@ -152,7 +162,7 @@ class Negotiation:
         elif code == Option.EXPORT_NAME:
             if data is None or len(data) > protocol.NAME_BYTES_MAX:
                 raise ProtocolViolation("an export name of more than 4096 bytes")
-            self._later(code, partial(self._export_name, data))
+            self._choose(code, data, data, partial(self._export_name, data))
         elif data is None:
             known = code in Option.__members__.values()
             self._connection.send(option_error(code, Reply.ERR_TOO_BIG if known else Reply.ERR_UNSUP, "too much data"))
@@ -165,14 +175,14 @@ class Negotiation:
     def _dispatch(self, code: int, data: bytes) -> None:
         if code in (Option.INFO, Option.GO):
             name, kinds = protocol.parse_info(data)
-            self._later(code, lambda: self._info(code, name, kinds))
+            self._choose(code, name, data, lambda: self._info(code, name, kinds))
         elif code in (Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
             name, queries = protocol.parse_meta_context(data)
             if code == Option.SET_META_CONTEXT:
                 self._contexts_of = None
                 if not self._structured:
                     raise BadOption("meta contexts need structured replies")
-            self._later(code, lambda: self._meta_context(code, name, queries))
+            self._choose(code, name, data, lambda: self._meta_context(code, name, queries))
         elif code in (Option.LIST, Option.STRUCTURED_REPLY) and data:
             raise BadOption(f"{Option(code).name} takes no data")
         elif code == Option.LIST:
@@ -196,6 +206,24 @@ class Negotiation:
             self._start_tls()
 
     # ---- options that ask the cluster
+
+    def _choose(
+        self,
+        code: int,
+        name: bytes,
+        data: bytes,
+        action: Callable[[], Coroutine[Any, Any, None]],  # Any: as in Spawn
+    ) -> None:
+        """As ``_later``, for an option that names an export. The first one that chooses it may move the connection."""
+        moves = None if code in (Option.INFO, Option.LIST_META_CONTEXT) else self._moves
+        if moves is not None:
+            self._moves = None
+
+        async def run() -> None:
+            if moves is None or not await moves(Choice(self.zeroes, self._structured, code, name, data)):
+                await action()
+
+        self._later(code, run)
 
     def _later(self, code: int, action: Callable[[], Coroutine[Any, Any, None]]) -> None:  # Any: as in Spawn
         connection = self._connection
@@ -256,6 +284,7 @@ class Negotiation:
             renew = partial(self._reconnects.renew, connection, name, partial(self._open, name))
             connection.watch_growth(partial(self.spawn, renew))
         self._reconnects.arrived(name)
+        self.chosen = name
         return volume
 
     async def _describe(self, name: bytes) -> VolumeInfo:

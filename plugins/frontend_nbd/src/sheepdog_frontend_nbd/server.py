@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import anyio
@@ -30,6 +31,7 @@ from sheepdog_frontend_nbd.listening import Listening
 from sheepdog_frontend_nbd.negotiation import Negotiation
 from sheepdog_frontend_nbd.options import Options
 from sheepdog_frontend_nbd.reconnects import Reconnects
+from sheepdog_frontend_nbd.spreading import Choice, can_open, key_of
 
 logger = logging.getLogger(__name__)
 
@@ -59,12 +61,15 @@ class NbdFrontEnd(FrontEnd):
         async with anyio.create_task_group() as group:
             server = _Server(self._options, context, group)
             listening = Listening(self._options, context.services, server.accept)
+            takeovers = anyio.CancelScope()
             try:
+                await group.start(server.take_over, takeovers)
                 task_status.started(await listening.open())
                 await listening.follow()
             except SheepdogError as error:
                 refused = error
             finally:
+                takeovers.cancel()
                 with anyio.CancelScope(shield=True):
                     await server.stop()  # first: from now on requests may fail because the sheep ends
                     await listening.aclose()
@@ -83,13 +88,16 @@ class _Server:
         self._changed_blocks = context.changed_blocks
         self._reconnects = Reconnects()
         self._commands = context.commands
+        self._siblings = context.services.siblings
+        self._service = f"nbd {options.address}"
         self.batch = context.batch
         self._group = group
         # Dictionaries keep the order of arrival, so everything is closed in the same order each time.
         self._clients: dict[_Client, None] = {}
         self._all_gone: anyio.Event | None = None
 
-    def accept(self, channel: Channel) -> Receiver:
+    def accept(self, channel: Channel, choice: Choice | None = None) -> Receiver:
+        """:param choice: another node of this host has negotiated so far."""
         full = len(self._clients) >= self._options.connections_max
         if full and len(self._handshakes) > NEGOTIATING_KEPT:
             self._handshakes.make_room()
@@ -103,18 +111,49 @@ class _Server:
         client = _Client(self, channel)
         self._handshakes.begin(channel)
         self._clients[client] = None
-        client.receiver = client.connection = self._connection(client, channel, offered=self._options.tls is not None)
-        channel.write([protocol.greeting()])
+        offered = self._options.tls is not None
+        client.receiver = client.connection = self._connection(client, channel, offered=offered, choice=choice)
+        if choice is None:
+            channel.write([protocol.greeting()])
         return client
 
-    def _connection(self, client: _Client, channel: Channel, *, offered: bool, zeroes: bool = True) -> Connection:
+    async def take_over(self, scope: anyio.CancelScope, *, task_status: TaskStatus[None]) -> None:
+        """Accepts the connections that other nodes of this host pass on (``spreading``)."""
+
+        async def agrees(note: bytes) -> bool:
+            has_room = self._all_gone is None and len(self._clients) < self._options.connections_max
+            return has_room and await can_open(self._context.volumes, Choice.unpack(note).name)
+
+        def accept(note: bytes, channel: Channel) -> Receiver:
+            return self.accept(channel, Choice.unpack(note))
+
+        if self._siblings is None:
+            task_status.started()
+            return
+        with scope:
+            await self._siblings.receive(self._service, agrees, accept, task_status=task_status)
+
+    async def _moves(self, connection: Connection, choice: Choice) -> bool:
+        assert self._siblings is not None, "only then does a negotiation ask"
+        key = key_of(choice.name)
+        served = (client.connection.negotiation.chosen for client in self._clients)
+        if any(name is not None and key_of(name) == key for name in served):
+            return False
+        channel, note = connection.channel, choice.pack()
+        if moved := await self._siblings.hand_over(self._service, key, note, channel, lambda: connection.is_drained):
+            connection.finish()
+        return moved
+
+    def _connection(
+        self, client: _Client, channel: Channel, *, offered: bool, zeroes: bool = True, choice: Choice | None = None
+    ) -> Connection:
         """A connection that negotiates.
 
         :param offered: it may be upgraded to TLS; False where that has happened, or cannot.
         """
         upgraded = not offered and self._options.tls is not None
-        connection = Connection(channel, lambda _: self.gone(client), greeted=upgraded)
-        Negotiation(
+        connection = Connection(channel, lambda _: self.gone(client), greeted=upgraded or choice is not None)
+        negotiation = Negotiation(
             connection,
             self._volumes_for(client, connection),
             self.spawn,
@@ -127,7 +166,10 @@ class _Server:
             changed_blocks=self._changed_blocks,
             reconnects=self._reconnects,
             resize=self._resize,
+            moves=None if self._siblings is None or upgraded else partial(self._moves, connection),
         )
+        if choice is not None:
+            negotiation.take_over(choice)
         return connection
 
     async def _resize(self, name: str, size_bytes: int) -> None:

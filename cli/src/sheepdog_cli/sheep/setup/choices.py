@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
+from sheepdog.daemon.storage.disk_classes import DEVICES, class_of_disk, device_kind
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import ANY
 from sheepdog_cli.devices import Device, is_device
@@ -24,6 +26,10 @@ from sheepdog_cli.typed_paths import absolute
 
 NBD_HOST, NBD_PORT = "127.0.0.1", 10809
 U32_MAX = (1 << 32) - 1
+PROCESSES_HINT = """\
+This host has several fast disks and enough cores. One node serves all its guests on one core. With --processes,
+each disk gets a node, and the volumes are spread over them. That can be chosen only now.
+"""
 T = TypeVar("T")
 
 
@@ -91,8 +97,27 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     if not gateway and not given.disks and "directory" not in given.values:
         question = "Data disks, as blank devices or empty directories, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: take_disks(given, text.split(), directory), "--disk")
+    if processes_pay([_kind_of(disk, given.devices) for disk in further], os.cpu_count() or 1):
+        sys.stdout.write(PROCESSES_HINT)
     classes = take_classes(given, further or [directory])
     return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme, classes=classes)
+
+
+def processes_pay(kinds: Sequence[str], cores: int) -> bool:
+    """Whether one core would limit disks of these kinds, and a node for each leaves half of the cores to the guests."""
+    return len(kinds) > 1 and set(kinds) <= {"nvme", "ssd"} and cores >= 2 * len(kinds)
+
+
+def _kind_of(disk: str, devices: Sequence[Device]) -> str:
+    """Empty if it is unknown."""
+    path = next((device.path for device in devices if device.mount_point == disk), None)
+    if path is None:
+        return class_of_disk(disk if os.path.isdir(disk) else os.path.dirname(disk), ())
+    try:
+        number = os.stat(path).st_rdev
+        return device_kind(DEVICES / f"{os.major(number)}:{os.minor(number)}")
+    except OSError:
+        return ""
 
 
 def check_raft_port(settings: Settings, port: int, way_out: str) -> None:

@@ -188,7 +188,7 @@ class TcpChannel(Channel):
     def lend_socket(self) -> int | None:
         """A new descriptor of the socket if no data waits for it. Only for core, which writes nothing else meanwhile.
 
-        The caller closes it. It never blocks, and the next ordinary write reports its errors again.
+        The caller closes it. Writes to it never block, and after an error the next ordinary write fails too.
         """
         self.flush()
         transport = self._transport
@@ -494,6 +494,11 @@ class TcpTransport(Transport):
         listener = TcpListener(servers, addresses, forget)
         self._listeners[listener] = None
         return listener
+
+    async def adopt(self, sock: socket.socket, address: Address, accept: Accept) -> None:
+        """Takes over a connection that another process has accepted at ``address``. Only for core, under asyncio."""
+        loop, cork = self._loop_and_cork()
+        await loop.connect_accepted_socket(partial(_Protocol, self._channels, cork, accept, address), sock)
 
     async def aclose(self) -> None:
         for listener in tuple(self._listeners):
