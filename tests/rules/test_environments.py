@@ -52,7 +52,7 @@ def looks_into(words, folder):
 
 def test_every_test_has_an_environment():
     """Whatever its folder and markers are, a test runs in an environment of CI, in extended, or as a soak."""
-    partial = {"extended-share", "guest", "seeds", "backends", "core-alone", "lowest", "newest"}
+    partial = {"extended-share", "guest", "seeds", "backends", "core-alone", "sanitizers", "lowest", "newest"}
     names = ["tests", "extended", "soak", *IN_CI.keys() - partial]
     commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
     folders = {

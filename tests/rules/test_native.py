@@ -12,7 +12,14 @@ import pytest
 from sheepdog.testing.processes.services import missing_service
 
 CHECKOUT = Path(__file__).resolve().parents[2]
+THREADED_USERS = (
+    "core/tests/toolkit/test_native_threads.py",
+    "core/tests/daemon/runtime/test_ring.py",
+    "core/tests/daemon/storage/test_open_files.py",
+    "plugins/store_packs/tests/test_located_reads.py",
+)
 USERS = (
+    *THREADED_USERS,
     "core/tests/daemon/recovery/test_patching.py",
     "plugins/store_packs/tests/test_layered_reads.py",
     "core/tests/toolkit/test_block_sums.py",
@@ -55,23 +62,32 @@ def test_failure_is_reported(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_sanitizers(compiler, tmp_path):
-    """The tests that use the extensions pass with AddressSanitizer and UndefinedBehaviorSanitizer."""
+@pytest.mark.parametrize(
+    ("sanitizers", "library", "users"),
+    [("address,undefined", "libasan.so", USERS), ("thread", "libtsan.so", THREADED_USERS)],
+    ids=["address", "thread"],
+)
+def test_sanitizers(compiler, tmp_path, sanitizers, library, users):
+    """The tests that use the extensions pass with the sanitizers for addresses, undefined behaviour and threads."""
     shutil.copytree(CHECKOUT / "core" / "src", tmp_path / "src", ignore=shutil.ignore_patterns("*.so"))
-    assert build(tmp_path, "-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all").returncode == 0
-    runtime = subprocess.run(["cc", "-print-file-name=libasan.so"], capture_output=True, text=True, check=True).stdout
-    environment = os.environ | {
+    assert build(tmp_path, "-g", "-O1", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all").returncode == 0
+    runtime = subprocess.run(["cc", f"-print-file-name={library}"], capture_output=True, text=True, check=True).stdout
+    variables = {
         "PYTHONPATH": str(tmp_path / "src"),
         "LD_PRELOAD": runtime.strip(),
         "PYTHONMALLOC": "malloc",  # so that the sanitizer knows the bounds of every buffer
         "ASAN_OPTIONS": "detect_leaks=0",  # the interpreter frees little at its end
+        "TSAN_OPTIONS": "halt_on_error=1 ignore_noninstrumented_modules=1",
     }
 
     def run(*words):
-        command = [sys.executable, *words]
-        return subprocess.run(command, cwd=CHECKOUT, env=environment, capture_output=True, text=True, check=False)
+        # The sanitizers of GCC 12 need fixed addresses on newer kernels.
+        settings = (f"{name}={value}" for name, value in variables.items())
+        command = ["setarch", "--addr-no-randomize", "env", *settings, sys.executable, *words]
+        return subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
 
-    assert str(tmp_path) in run("-c", "from sheepdog.toolkit import _stripes; print(_stripes.__file__)").stdout
-    done = run("-m", "pytest", "-q", "--capture=sys", "-m", "not slow and not processes", *USERS)
+    found = run("-c", "from sheepdog.toolkit import _stripes; print(_stripes.__file__)")
+    assert str(tmp_path) in found.stdout, found.stderr
+    done = run("-m", "pytest", "-q", "--capture=sys", "-m", "not slow and not processes", *users)
     print(done.stdout[-200:])
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
