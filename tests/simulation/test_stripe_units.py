@@ -10,6 +10,7 @@ from sheepdog.daemon.objects import leases
 from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.ids import inode_oid, is_data, vid_of
 from sheepdog.testing.verifying import guest as verifying
+from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec.scheme import ErasureScheme
 
 from .cases import seeds
@@ -37,6 +38,22 @@ async def classic_volume(simulation, monkeypatch, hosts=4):
 
 
 @pytest.mark.slow
+def test_a_read_from_before_a_switch_is_repeated():
+    """The primary would otherwise return a shard of the former code as if it were the new replica."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build("2:1")
+        gateway, oid, results = simulation.nodes[-1].sheep.gateway, min(scene.shards()), []
+        coded = gateway.placer.placement(oid)
+        await scene.finish(await scene.api.move_volume("disk", redundancy="3"), "3")
+        for placement in (coded, gateway.placer.placement(oid)):
+            gateway.striped.read_computed(oid, 0, BLOCK, placement, lambda result, _: results.append(result))
+
+        assert results == [Result.OLD_NODE_VER] * 2
+
+    on_thin(scenario)
+
+
 def test_inherited_and_kept():
     """Snapshots, clones and rollbacks have the unit, and a client that rewrites the inode does not remove it."""
 

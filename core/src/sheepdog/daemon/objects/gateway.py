@@ -502,10 +502,8 @@ class _Submitted(Operation):
             self.finish(0, None)
         elif not (self.placement.identical or result in (MOVED, Result.NO_OBJ) or result in RETRYABLE):
             # Some shards may have the change. This read has the primary roll it back, before another client sees it.
-            epoch = self.epoch
-            self.gateway.striped.read_computed(
-                self.oid, 0, 1, self.placement, lambda *_: self.ended(epoch, result, None)
-            )
+            epoch, now = self.epoch, self.gateway.placer.placement(self.oid, self.copies, self.policy)
+            self.gateway.striped.read_computed(self.oid, 0, 1, now, lambda *_: self.ended(epoch, result, None))
         elif result != MOVED:
             self.interrupted |= result in RETRYABLE and not self.placement.identical
             self.ended(self.epoch, result, None)

@@ -102,6 +102,9 @@ class Striped:
         Shards from before and after a change do not fit together. The read therefore waits for running changes, and
         first rolls back or keeps an interrupted one as a whole.
         """
+        if placement.identical or placement.ring is not self._state.ring:
+            done(Result.OLD_NODE_VER, None)  # a move may have replaced the shards with replicas since the read began
+            return
         if not placement.here:
             if placement.primary_link is None:
                 done(Result.NETWORK_ERROR, None)
