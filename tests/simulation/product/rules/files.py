@@ -55,7 +55,8 @@ class Files:
         if not running or self._checked.setdefault(running.node, progress.retired) == progress.retired:
             return
         self._checked[running.node] = progress.retired
-        for disk in running.disks:
+        in_use = running.sheep.parts.identity.paths()  # all shards of another disk become stale when it returns
+        for disk in [disk for disk in running.disks if not disk._closed and disk.disk.path in in_use]:
             stored = running.stored.disk(disk.directory).refresh().layouts
             for name, layout in disk.pending.shards.items():
                 if layout and LIVE < name.epoch < progress.retired and name.epoch != progress.standby:
