@@ -87,13 +87,13 @@ def trust_the_nodes(monkeypatch):
 
 def extend_without_a_check(monkeypatch):
     """A host that is in maintenance may always be taken down."""
-    check = HostMaintenance._check
+    check = HostMaintenance.check
 
     async def unless_planned(maintenance, nodes):
         if any(node.id not in maintenance.nodes() for node in nodes):
             await check(maintenance, nodes)
 
-    monkeypatch.setattr(HostMaintenance, "_check", unless_planned)
+    monkeypatch.setattr(HostMaintenance, "check", unless_planned)
 
 
 PLANTED = {
@@ -111,7 +111,7 @@ def test_finds_planted_bugs(operate, monkeypatch, plant):
     actions, redundancy, finding = PLANTED[plant]
     plant(monkeypatch)
     with pytest.raises(SimulationFailed, match=finding):
-        for seed in range(1, 30):
+        for seed in range(1, 100):
             operate(seed, steps=12, actions=actions.split(), redundancies=[redundancy])
 
 

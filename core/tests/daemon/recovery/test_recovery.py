@@ -423,7 +423,8 @@ async def test_sources_tell_of_their_clients(make_store, monkeypatch):
     """Who fetches from a sheep with clients at work hears of it, and takes its time, but does not pass it on."""
     monkeypatch.setattr(recovery_pace, "BUSY_S", 3600.0)
     async with world(3, make_store) as w:
-        await w.sheep[0].objects.create(w.object_on(0, 1), 0, random_bytes(1, OBJECT))
+        for number in (0, 1):  # after a client's write, a resync could push the object before it is fetched
+            w.put(number, w.object_on(0, 1), random_bytes(1, OBJECT))
         source, target = w.sheep[1].recovery, w.sheep[2].recovery
         for plane in w.sheep:
             pace = recovery_pace.Pace(
