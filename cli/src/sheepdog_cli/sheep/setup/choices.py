@@ -28,7 +28,8 @@ NBD_HOST, NBD_PORT = "127.0.0.1", 10809
 U32_MAX = (1 << 32) - 1
 PROCESSES_HINT = """\
 This host has several fast disks and enough cores. One node serves all its guests on one core. With --processes,
-each disk gets a node, and the volumes are spread over them. That can be chosen only now.
+each disk gets a node, and the volumes are spread over them. That pays only if many busy guests fill that core,
+because each request then costs two to four times the CPU time. It can be chosen only now.
 """
 T = TypeVar("T")
 
