@@ -179,6 +179,35 @@ def test_what_a_node_has_missed(what, setup):
     simulate(1, scenario, setup=setup)
 
 
+def test_missed_snapshot_is_deleted_during_the_reload(monkeypatch):
+    """The node is a member again, and its guest's volume still has the vid of that snapshot. The guest keeps it."""
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 1)
+        guest, one, deleted = await Guest.open(simulation.nodes[0]), api(simulation, 1), trio.Event()
+        control = guest.volume.shared.device.control
+        present = control.present
+
+        async def present_later(vid):
+            await deleted.wait()
+            return await present(vid)
+
+        await guest.write(0, b"o" * BLOCK)
+        simulation.isolate(0)
+        await trio.sleep(30)
+        snapshot = await one.take_snapshot("disk", "brief")
+        monkeypatch.setattr(control, "present", present_later)
+        simulation.heal()
+        await trio.sleep(30)
+        await one.wait(await one.delete_snapshot(snapshot, force=True))
+        deleted.set()
+
+        await guest.write(BLOCK, b"n" * BLOCK)
+        assert [await guest.read(0), await guest.read(BLOCK)] == [b"o" * BLOCK, b"n" * BLOCK]
+
+    simulate(1, scenario)
+
+
 @pytest.mark.slow
 def test_change_of_a_client_that_gave_up():
     """It waited for the block map while its sheep was cut off, and its client moved to another. It is not applied."""

@@ -150,7 +150,7 @@ class VolumeListener(MapLeaseListener):
     def retiring(self, vid: int) -> None:
         """The VDI is becoming a snapshot."""
 
-    def deleted(self, vid: int) -> None:
+    def deleted(self, vid: int, *, was_snapshot: bool = False) -> None:
         """The VDI was deleted."""
 
     def formatted(self) -> None:

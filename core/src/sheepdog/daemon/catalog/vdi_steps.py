@@ -122,16 +122,16 @@ class VdiSteps:
         :param name: the name that no volume has any more, or empty.
         """
         self._state.vdis.mark_deleted(vid)
-        self.close(vid, name)
+        self.close(vid, name, was_snapshot=self._state.vdis.readonly(vid))
 
-    def close(self, vid: int, name: bytes) -> None:
+    def close(self, vid: int, name: bytes, *, was_snapshot: bool = False) -> None:
         """Ends the opens, locks and leases of a volume, and removes the settings of ``name`` unless that is empty."""
         if name:
             self._settings.volume_gone(name)
         vdis = self._state.vdis
         self._names.forget(vid)
         self._map_leases.deleted(vid)
-        self.opened.deleted(vid)
+        self.opened.deleted(vid, was_snapshot=was_snapshot)
         known = vdis.get(vid)
         if known is not None:
             vdis.put(known.unlocked())

@@ -298,10 +298,13 @@ class GatewayVolumes(VolumeListener):
             if not opened.device.snapshot:
                 opened.device.reloads.follow(vid)
 
-    def deleted(self, vid: int) -> None:
+    def deleted(self, vid: int, *, was_snapshot: bool = False) -> None:
         for opened in self._opens_of(vid):
             if opened.device.coming != vid:
                 continue  # that vid is now a snapshot of this volume
+            if was_snapshot and not opened.device.snapshot:
+                opened.device.reloads.freeze()  # this node has missed the snapshot, and still seeks the new vid
+                continue
             opened.device.reloads.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
             for user in opened.users:
                 user.abandon()
