@@ -375,13 +375,14 @@ def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
     halted = "IO has halted as there are not enough living nodes"
     refused = "Failed to write to requested VDI"
+    away = f"; the data may be on {cluster.address(1)}, which is away" * THIN
     inode = f"Failed to write object {1 << 63 | new << 32:016x}: {halted}\n"
     for words, code, stderr in (
         ("vdi create w 1M", 1, f"Failed to create VDI w: {refused}\n"),
         ("vdi clone -s s v w", 1, f"Failed to create VDI w: {refused}\n"),
         ("vdi snapshot -s t v", 1, inode),
         ("vdi resize v 4M", 1, f"{inode}Failed to update an inode header\n"),
-        ("vdi write v 0 512", 1, f"Failed to write object {new << 32:016x}: {halted}\nFailed to write VDI\n"),
+        ("vdi write v 0 512", 1, f"Failed to write object {new << 32:016x}: {halted}{away}\nFailed to write VDI\n"),
         ("vdi delete v", 1, f"{inode}Failed to delete v: {halted}\n"),
         ("vdi rollback -f -s s v", 1, f"{inode}Failed to delete v: {halted}\nFailed to delete the current state\n"),
         ("vdi setattr v other x", 1, f"Failed to set attribute: {halted}\n"),
