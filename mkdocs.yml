@@ -121,4 +121,5 @@ nav:
       - Failure detection: internals/failure-detection.md
       - Cluster drivers: internals/cluster-drivers.md
       - Testing: internals/testing.md
+      - Benchmarks: internals/benchmarks.md
       - Contributing: contributing.md

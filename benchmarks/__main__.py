@@ -1,4 +1,4 @@
-"""Measures Sheepdog and prints the Markdown tables of docs/performance.md, which also describes the method.
+"""Measures Sheepdog and prints the Markdown tables of docs/performance.md. See docs/internals/benchmarks.md.
 
 All subcommands except 'classic' and 's3' need root, most also fio. Data goes to $TMPDIR, progress to standard error.
 """
@@ -16,7 +16,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from . import (
-    absence,
     ageing,
     census,
     ceph,
@@ -157,10 +156,6 @@ class Bench:
         """the traffic for rebuilding an erasure-coded volume with many snapshots"""
         return recovery.measure_shards(self.sheepdog(Checkout(), host_count=recovery.HOSTS - 1), self.size_bytes)
 
-    def absence(self) -> str:
-        """the traffic for a short absence of a host, with and without the grace period"""
-        return absence.measure_absence(self.sheepdog(Checkout(), host_count=absence.HOSTS), self.size_bytes)
-
     def disruptions(self) -> str:
         """a guest's rate during a reboot, a rebuild, a join, a slow disk and packet loss; the reboot also in Ceph"""
         ceph.check_installed()
@@ -254,7 +249,6 @@ SUBCOMMANDS = {
     "nvme": Subcommand(Bench.nvme, NVME_ROWS, 256, 1),
     "recovery": Subcommand(Bench.recovery, (), 1024),
     "shards": Subcommand(Bench.shards, (), 32),
-    "absence": Subcommand(Bench.absence, (), 1024),
     "disruptions": Subcommand(Bench.disruptions, (), 512, 10),
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
     "space": Subcommand(Bench.space, (), 1024),
@@ -267,21 +261,7 @@ SUBCOMMANDS = {
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = (
-    "main",
-    "erasure",
-    "clones",
-    "options",
-    "nvme",
-    "recovery",
-    "shards",
-    "absence",
-    "disruptions",
-    "snapshots",
-    "space",
-    "classic",
-    "s3",
-)
+PUBLISHED = ("main", "erasure", "options", "recovery", "disruptions")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

@@ -70,7 +70,6 @@ def test_classic_checkouts(tmp_path):
         pytest.param("erasure ./core/.. --rows w16", 1, marks=pytest.mark.soak),
         ("nvme --rows w16,r16", 1),
         ("recovery", 3),
-        pytest.param("absence", 4, marks=pytest.mark.soak),
         pytest.param("disruptions --seconds 2", 2, marks=pytest.mark.soak),
         pytest.param("space", 4, marks=pytest.mark.soak),
         pytest.param("memory --size 400", 4, marks=pytest.mark.soak),

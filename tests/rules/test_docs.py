@@ -19,7 +19,6 @@ PAGES = [*sorted(CHECKOUT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
 SOURCE_FOLDERS = ("benchmarks", "cli", "core", "examples", "plugins", "tests", "tools")
 SOURCE_SUFFIXES = {".py", ".pyi", ".c", ".md", ".toml", ".yml", ".json", ".html", ".service", ".conf", ".8"}
 GUIDE_WORDS_MAX = 40_000
-PERFORMANCE_WORDS = 2_500  # its share of them, however many figures the benchmarks write
 FENCED = re.compile(r"^ *```.*?^ *```", re.DOTALL | re.MULTILINE)
 
 anchor = runpy.run_path(str(CHECKOUT / "tools" / "docsite.py"))["anchor"]
@@ -127,7 +126,6 @@ def test_guides_keep_their_budget():
     """An operator can read the manual in a few hours. Mechanisms belong in internals/, and formats in reference/."""
     words = {page.name: len(page.read_text(encoding="utf-8").split()) for page in DOCS.glob("*.md")}
     del words["api.md"]  # a generated reference
-    words["performance.md"] = PERFORMANCE_WORDS
 
     assert sum(words.values()) <= GUIDE_WORDS_MAX
 
