@@ -15,6 +15,7 @@ from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.fencing import hello_request
 from sheepdog.daemon.requests.peers import PeerPool
@@ -77,10 +78,13 @@ class Plane:
         shards = Shards(store, executor, self.batcher, clock, spawn, notes, observers, durable=durable)
         self.shards = shards
         self.divergent = DivergentObjects(notes, lambda oid, done: self.resync_scheduler.spread(oid, done))
+        shared = SharedState(
+            self.state, shards, self.placer, self.peers, executor, self.batcher, clock, spawn, _not_understood, notes,
+            self.divergent,
+        )  # fmt: skip
         self.recovery = Recovery(
-            self.state, shards, self.placer, self.peers, executor, clock, self.batcher, spawn, lambda: self.gateway,
-            ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch), notes=notes,
-            divergent=self.divergent, ask=_not_understood, inspect_all=_no_inspections,
+            shared, lambda: self.gateway, ring_of=lambda epoch: self.ring_of(epoch),
+            announce=lambda epoch: self.announce(epoch), inspect_all=_no_inspections,
         )  # fmt: skip
         self.server = Server(self.dispatcher, self.batcher, self.divergent.abandon, None)
         self.path = path = DataPath(

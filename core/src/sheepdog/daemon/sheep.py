@@ -56,6 +56,7 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.run.progress import ProgressReport
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
@@ -226,15 +227,17 @@ class Sheep:
             LocalStore(AbsentStore()), store_executor, self.batcher, clock, self.spawn, parts.notes, ShardObservers(),
             durable=False,
         )  # fmt: skip
+        shared = SharedState(
+            self.state, stored, self.placer, self.peers, store_executor, self.batcher, clock, self.spawn,
+            lambda node, query: self.control.censuses.ask(node, query.pack()), parts.notes, self.divergent,
+            wildcard=config.wildcard_recovery, is_gateway=shards is None, requests=self.stats.client_requests,
+            disks=len(parts.store.weights()) if parts.store is not None else 1,
+        )  # fmt: skip
         self.recovery: Recovery = Recovery(
-            self.state, stored, self.placer, self.peers, store_executor, clock, self.batcher, self.spawn,
-            lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
-            announce=lambda epoch: self.control.admin.announce_recovered(epoch), requests=self.stats.client_requests,
-            answered=self.stats.answered, disks=len(parts.store.weights()) if parts.store is not None else 1,
-            wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
-            ask=lambda node, query: self.control.censuses.ask(node, query.pack()), divergent=self.divergent,
-            confirm=lambda: self.control.barrier.confirm(),
-            inspect_all=inspector.inspect_all, logs=self._applied_logs, is_gateway=shards is None,
+            shared, lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
+            announce=lambda epoch: self.control.admin.announce_recovered(epoch), answered=self.stats.answered,
+            delay_s=config.recovery_delay_s, confirm=lambda: self.control.barrier.confirm(),
+            inspect_all=inspector.inspect_all, logs=self._applied_logs,
         )  # fmt: skip
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)

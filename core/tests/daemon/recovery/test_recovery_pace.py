@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from functools import partial
 from types import SimpleNamespace
 
@@ -29,9 +30,14 @@ class _World:
         self.passed = []
 
     async def wait_turn(self, oid):
-        counted = await self.pace.wait_turn(oid)
-        self.passed.append(oid)
-        self.pace.over(counted)
+        async with self.pace.piece(oid):
+            self.passed.append(oid)
+
+    async def begin(self, oid):
+        """The piece is in flight until the result is closed."""
+        fetch = AsyncExitStack()
+        await fetch.enter_async_context(self.pace.piece(oid))
+        return fetch
 
     def request(self):
         """One more, a moment later."""
@@ -141,7 +147,9 @@ async def test_few_pieces_at_a_time():
     under_way = []
 
     async def piece(oid):
-        under_way.append(await w.pace.wait_turn(oid))
+        under_way.append(await w.begin(oid))
+
+    ending = iter(under_way)
 
     async with anyio.create_task_group() as tasks:
         for oid in range(10):
@@ -149,24 +157,23 @@ async def test_few_pieces_at_a_time():
         await anyio.wait_all_tasks_blocked()
         assert len(under_way) == 1, "a client that comes in the first moment waits behind one"
         for ended, allowed in ((1, 2), (2, 3), (3, PIECES), (4, PIECES)):
-            w.pace.over(True)
+            await next(ending).aclose()
             await anyio.wait_all_tasks_blocked()
             assert len(under_way) - ended == allowed, "one more with each that came while there was no client"
 
         w.request()
         for _ in range(PIECES - 1):
-            w.pace.over(True)
+            await next(ending).aclose()
         await anyio.wait_all_tasks_blocked()
         assert len(under_way) == 8, "one is still under way"
         w.pace.hurry(99)
-        assert await w.pace.wait_turn(99) is False
-        w.pace.over(False)
+        await w.wait_turn(99)
         w.pace.calm(99)
-        w.pace.over(True)
+        await next(ending).aclose()
         await anyio.wait_all_tasks_blocked()
         assert len(under_way) == 9, "one by one"
         w.now += 2 * recovery_pace.BUSY_S
-        w.pace.over(True)
+        await next(ending).aclose()
     assert len(under_way) == 10
 
 
@@ -174,7 +181,7 @@ async def test_a_wait_that_is_given_up_holds_nobody_up():
     """A waiter that is cancelled just as it is admitted passes its turn to the next one."""
     w = _World()
     w.request()
-    counted = await w.pace.wait_turn(1)
+    first = await w.begin(1)
     w.pace.received(1 << 20)
     with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
@@ -188,7 +195,7 @@ async def test_a_wait_that_is_given_up_holds_nobody_up():
             await anyio.wait_all_tasks_blocked()
             tasks.start_soon(w.wait_turn, 3)
             await anyio.wait_all_tasks_blocked()
-            w.pace.over(counted)
+            await first.aclose()
             gone.cancel()
     assert w.passed == [3]
 

@@ -39,7 +39,7 @@ def year(maps):
     state.vdis.put(VdiState(vid=1, deleted=True))
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
-    shared = SharedState(state, *[None] * 4, nullcontext(), *[None] * 4, Notes(), DivergentObjects(), False, True)
+    shared = SharedState(state, *[None] * 4, nullcontext(), *[None] * 3, Notes(), DivergentObjects(), False, True)
     return ReferenceChecker(shared, lambda: maps)
 
 

@@ -22,6 +22,7 @@ from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
 from sheepdog.model import labels
@@ -300,17 +301,13 @@ class Listing:
     async def encryption(self, vdis: Sequence[ListedVdi]) -> dict[int, Header]:
         """The LUKS2 headers of those that are encrypted, by vid, as far as they can be read."""
         found: dict[int, Header] = {}
-        rest = iter(vdis)
 
-        async def read_headers() -> None:
-            for vdi in rest:  # shared by all tasks
-                with suppress(SheepdogError):
-                    if (header := await self._contents().luks(vdi, quick=True)) is not None:
-                        found[vdi.vid] = header
+        async def read_header(vdi: ListedVdi) -> None:
+            with suppress(SheepdogError):
+                if (header := await self._contents().luks(vdi, quick=True)) is not None:
+                    found[vdi.vid] = header
 
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(READS_MAX, len(vdis))):
-                tasks.start_soon(read_headers)
+        await for_each(vdis, read_header, at_once=min(READS_MAX, len(vdis)))
         return found
 
     async def rows(self, vids: Sequence[int]) -> Sequence[Fields]:

@@ -24,25 +24,20 @@ from functools import partial
 
 from anyio.lowlevel import checkpoint
 
-from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Objects, RecoveryStatus
-from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.placement import Placer, SchemeOf
+from sheepdog.daemon.objects.placement import SchemeOf
 from sheepdog.daemon.recovery import peer_queries
-from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.records.change_record import ChangeRecord, Logs
-from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.run.allowance import Allowance, Allowances, Answered
+from sheepdog.daemon.recovery.run.allowance import Allowance, Answered
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.daemon.recovery.run.completion import Completion, Runner
 from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.fetch_loop import FetchLoop
 from sheepdog.daemon.recovery.run.lister import Lister
-from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.run.passes import Crowding, Passes
 from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.purge import Purger
@@ -61,17 +56,11 @@ from sheepdog.daemon.recovery.transfer.resyncer import InspectAll, Resyncer
 from sheepdog.daemon.recovery.transfer.salvage import Salvage
 from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.daemon.recovery.transfer.staging import Staging
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.state import OK, SheepState
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.state import OK
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
-
-PARALLEL_PER_DISK = 4  # objects, each of which is fetched piece by piece
-PIECES_SPARE = 2  # pieces in flight, besides one for every second object; the others are being written
 
 
 async def _ring_or_none(ring_of: RingOf, epoch: int) -> Ring | None:
@@ -87,56 +76,36 @@ class Recovery:
 
     def __init__(
         self,
-        state: SheepState,
-        shards: Shards,
-        placer: Placer,
-        peers: PeerPool,
-        executor: Executor,
-        clock: Clock,
-        batcher: Batcher,
-        spawn: Callable[..., None],
+        shared: SharedState,
         gateway: Callable[[], Gateway],
         *,
-        notes: Notes,
-        divergent: DivergentObjects,
         ring_of: RingOf,
         announce: Callable[[int], Awaitable[None]],
-        ask: Ask,
         inspect_all: InspectAll,
-        requests: Callable[[], int] = int,
         answered: Answered = lambda: (0, 0.0),
-        disks: int = 1,
-        wildcard: bool = False,
         delay_s: float = 0.0,
-        is_gateway: bool = False,
         logs: Logs = tuple,
         confirm: Callable[[], Awaitable[None]] = checkpoint,
     ) -> None:
-        """Builds the parts of recovery. ``SharedState`` explains the other parameters.
+        """Builds the parts of recovery.
 
         :param gateway: returns the gateway, which is constructed later because it needs this object.
         :param ring_of: finds the ring of an earlier epoch.
         :param announce: broadcasts that this node has finished the recovery of an epoch.
-        :param requests: returns the number of requests from clients and other nodes so far.
         :param delay_s: the grace period of a member that leaves.
         :param logs: as for ``ChangeRecord``.
         :param confirm: as for ``Sweeper``.
         """
-        self._state, self._placer, self._spawn = state, placer, spawn
+        self._state, self._placer, self._spawn = shared.state, shared.placer, shared.spawn
         self._causes, self._run = causes, run = Causes(), RunState()
-        parallel, own_ring = PARALLEL_PER_DISK * max(1, disks), partial(_ring_or_none, ring_of)
-        self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
-        self.pace = pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + parallel // 2, rate)
-        self.shared = shared = SharedState(
-            state, shards, placer, peers, executor, batcher, clock, spawn, ask, pace, notes, divergent, wildcard,
-            is_gateway,
-        )  # fmt: skip
+        self.shared, self.pace, own_ring = shared, shared.pace, partial(_ring_or_none, ring_of)
+        self._allowance = Allowance(shared.clock, answered, self.whole)
 
         def release(key: ShardKey) -> bool:
             return gateway().striped.undo.release(key)
 
         # The parts that read, find and store single shards.
-        answers: VersionServer = VersionServer(shared)
+        answers = VersionServer(shared)
         self.batches = batches = Batches(shared)
         self.finder = finder = Finder(shared, ring_of, lambda *asked: gateway().striped.undo.missed(*asked))
         self._references = references = ReferenceChecker(shared, gateway)
@@ -145,16 +114,16 @@ class Recovery:
         self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake, self._finish)
         patcher = Patcher(shared, finder, references, batches)
         resyncer = Resyncer(shared, missing, references, finder, patcher, salvage, inspect_all)
-        self.resyncer = None if is_gateway else resyncer
+        self.resyncer = None if shared.is_gateway else resyncer
 
         # The phases of a recovery.
-        self._record = ChangeRecord(state, shards, shared, logs)
+        self._record = ChangeRecord(shared.state, shared.shards, shared, logs)
         self._marker = marker = StaleMarker(shared, finder.ring)
         self._lister = lister = Lister(shared, finder, lambda *who: gateway().primary.former.met(*who))
         self.sweeper = Sweeper(shared, self.whole, references, finder, lister, confirm)
         purger, crowding = Purger(shared, finder, references, batches), Crowding(shared)
         self._deferral = deferral = Deferral(shared, delay_s)
-        self._passes = passes = Passes(shared, missing, batches, marker, crowding, parallel)
+        self._passes = passes = Passes(shared, missing, batches, marker, crowding)
         self._catch_up = catch_up = CatchUp(shared, marker, self._copier, missing, passes, own_ring, purger.make_room)
         self._returning = returning = Returning(shared, marker, catch_up, own_ring)
         self._saved = saved = SavedProgress(shared, returning, marker)
@@ -174,7 +143,7 @@ class Recovery:
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.read_remote, self.request_resync = missing.read_remote, missing.request_resync
         self.needs_resync, self.is_kept_ring_intact = shared.needs_resync, shared.is_kept_ring_intact
-        self.throttle, self.set_throttle, self.hurried = pace.throttle, pace.set_throttle, pace.hurried
+        self.throttle, self.set_throttle, self.hurried = self.pace.throttle, self.pace.set_throttle, self.pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
         self.disks_given_up, self.awaited = saved.disks_given_up, deferral.awaited

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.records.notes import Notes, Progress
 from sheepdog.daemon.recovery.records.versions import StaleIndex, VersionReader
+from sheepdog.daemon.recovery.run.allowance import Allowances
 from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.recovery.state import Replicas
@@ -32,6 +34,8 @@ PREPARING, RECOVERING, NOTIFYING = 0, 1, 2
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
+PARALLEL_PER_DISK = 4  # objects, each of which is fetched piece by piece
+PIECES_SPARE = 2  # pieces in flight, besides one for every second object; the others are being written
 
 
 class Cause(NamedTuple):
@@ -124,6 +128,7 @@ class SharedState:
 
     :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
     :param is_gateway: the node never has disks, and ``shards`` has an absent store.
+    :param requests: as for ``Pace``.
     """
 
     state: SheepState
@@ -135,13 +140,17 @@ class SharedState:
     clock: Clock
     spawn: Spawn
     ask: Ask
-    pace: Pace
     notes: Notes
     divergent: DivergentObjects
-    wildcard: bool
-    is_gateway: bool
+    wildcard: bool = False
+    is_gateway: bool = False
+    requests: Callable[[], int] = int
+    disks: int = 1
 
     def __post_init__(self) -> None:
+        self.parallel = PARALLEL_PER_DISK * max(1, self.disks)
+        rate = Allowances(self.state, self.clock, self.ask, self.spawn).lowest
+        self.pace = Pace(self.clock, self.requests, PIECES_SPARE + self.parallel // 2, rate)
         self.index = StaleIndex(lambda: self.shards.store)
         self.reader = VersionReader(lambda: self.shards.store, self.index)
         self.writer = ShardWriter(self.state, self.shards, self.batcher)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -55,6 +55,19 @@ async def each(calls: Mapping[K, Callable[[], Awaitable[V]]], *, at_once: int | 
     if trouble:
         raise trouble[0]
     return results
+
+
+async def for_each(items: Iterable[K], work: Callable[[K], Awaitable[None]], *, at_once: int) -> None:
+    """Works on the items in their order, ``at_once`` at a time. It takes each only when a task is free for it."""
+    rest = iter(items)
+
+    async def run() -> None:
+        for item in rest:
+            await work(item)
+
+    async with anyio.create_task_group() as tasks:
+        for _ in range(at_once):
+            tasks.start_soon(run)
 
 
 @dataclass(slots=True)

@@ -21,6 +21,7 @@ import anyio
 from sheepdog.contracts.services import Buffer, Done, Executor, Volume, VolumeInfo, completed
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume
@@ -80,22 +81,16 @@ class DecryptedVolumes:
     async def list(self) -> Sequence[VolumeInfo]:
         vdis = await self._volumes.listed()
         seen: dict[tuple[int, int], Header | None] = {}
-        rest = iter(vdis)
 
-        async def read_headers() -> None:
-            for vdi in rest:  # all tasks share this iterator
-                key = vdi.vid, vdi.header.create_time
-                if key in self._seen:
-                    seen[key] = self._seen[key]
-                    continue
-                try:
-                    seen[key] = await self.read_luks(vdi.header, vdi.first, many=True)
-                except SheepdogError as error:
-                    logger.debug("cannot read the start of vid=%x: %s", vdi.vid, error)
+        async def read_header(vdi: ListedVdi) -> None:
+            key = vdi.vid, vdi.header.create_time
+            try:
+                is_seen = key in self._seen
+                seen[key] = self._seen[key] if is_seen else await self.read_luks(vdi.header, vdi.first, many=True)
+            except SheepdogError as error:
+                logger.debug("cannot read the start of vid=%x: %s", vdi.vid, error)
 
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(HEADER_READS_MAX, len(vdis))):
-                tasks.start_soon(read_headers)
+        await for_each(vdis, read_header, at_once=min(HEADER_READS_MAX, len(vdis)))
         self._seen = seen
 
         def info(vdi: ListedVdi) -> VolumeInfo:

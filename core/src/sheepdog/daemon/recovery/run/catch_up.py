@@ -30,6 +30,7 @@ from sheepdog.daemon.recovery.state import LAST_ROUND, OUTSIDE, STANDBY
 from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S, Missing
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
@@ -167,14 +168,7 @@ class CatchUp(Part):
             await self._apply(list(self._behind))
         missing, self._lacking = dict.fromkeys([*self._lacking, *self._missing.no_room]), []
         wanted = (key for key in missing if key not in self._missing.todo and self._shared.takes(key))
-
-        async def fetch() -> None:
-            for key in wanted:
-                await self._missing.bring(key)
-
-        async with anyio.create_task_group() as tasks:
-            for _ in range(PARALLEL):
-                tasks.start_soon(fetch)
+        await for_each(wanted, self._missing.bring, at_once=PARALLEL)
         if any(key not in self._missing.todo and self._shared.takes(key) for key in self._missing.no_room):
             raise StoreFull("no space for the standby shards")
         is_short = self._clock.monotonic() - began_s < SHORT_S

@@ -35,6 +35,7 @@ from sheepdog.daemon.recovery.records.notes import Progress
 from sheepdog.daemon.recovery.records.versions import VERSION
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.fetch import Finder
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, is_inode, vid_of
@@ -189,9 +190,7 @@ class Lister(Part):
             complete = complete and listed is not None
             together.add(listed or Listed())
 
-        async with anyio.create_task_group() as tasks:
-            for node in nodes:
-                tasks.start_soon(ask, node)
+        await for_each(nodes, ask, at_once=len(nodes))
         return together if complete else None
 
     async def _inventory(self, node: NodeId, epoch: int) -> Listed | None:
@@ -301,9 +300,7 @@ class Lister(Part):
                 found.append(VERSION.unpack_from(response.variant)[0])
                 known.learn(cbor2.loads(bytes(response.body)) if len(response.body) else {})
 
-        async with anyio.create_task_group() as tasks:
-            for node in others:
-                tasks.start_soon(ask, node)
+        await for_each(others, ask, at_once=len(others))
         if len(found) == len(others):
             self._asked_after = absences
         return max(found, default=0), known.clean_epoch_of

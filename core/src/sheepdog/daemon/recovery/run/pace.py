@@ -36,13 +36,14 @@ RECENT_S = 2.0  # a guest whose last request is not older may be waiting for tha
 class Pace:
     """Paces the recovery of one node.
 
-    :param requests: returns the number of client requests so far.
+    :param requests: returns the number of requests so far, from clients and other nodes.
     :param pieces: the number of pieces that are not urgent and may be in flight while no client is active.
     :param rate: returns the bytes a second that may be fetched while clients are active.
     """
 
     def __init__(self, clock: Clock, requests: Callable[[], int], pieces: int, rate: Callable[[], int]) -> None:
         self.received_bytes = 0
+        self.served = 0  # requests of recovering nodes, which do not count as those of clients
         self._rate = rate
         self._clock = clock
         self._requests = requests
@@ -94,7 +95,7 @@ class Pace:
         if now < self._sample_at:
             return  # sampling costs more than the decisions that depend on it
         self._sample_at = now + SAMPLE_S
-        requests = self._requests()
+        requests = self._requests() - self.served
         if requests != self._seen:
             self._seen, self._seen_at = requests, now
 
@@ -182,19 +183,17 @@ class Pace:
             paid_at = max(self._next_piece, now - YIELD_S) + max(count, REQUEST_BYTES) / self._rate()
             self._next_piece = min(paid_at, now + DEBT_S_MAX)
 
-    def _quick(self, oid: int) -> bool:
-        return oid in self._urgent or not self.busy()
-
     def ahead(self, oid: int) -> int:
         """The number of pieces of the object that may be in flight at a time."""
-        return AHEAD if self._quick(oid) else 1
+        return AHEAD if oid in self._urgent or not self.busy() else 1
 
     def write_bytes(self, oid: int) -> int:
         """The number of bytes of the object to collect before a worker thread writes them."""
         return 0 if oid in self._urgent or self.busy() else WRITE_BYTES
 
-    async def wait_turn(self, oid: int) -> bool:
-        """Waits until the next piece may be fetched. The caller passes the result to ``over`` after the fetch."""
+    @asynccontextmanager
+    async def piece(self, oid: int) -> AsyncIterator[None]:
+        """Waits until the next piece of the object may be fetched. It counts as in flight throughout the block."""
         stood_back = False
         while oid not in self._urgent:
             if self._urgent and not stood_back:
@@ -206,25 +205,19 @@ class Pace:
                 await self._wait_for_room()
             else:
                 break
-        if oid in self._urgent:
-            return False
-        self._under_way += 1
+        is_counted = oid not in self._urgent
+        self._under_way += is_counted
         try:
-            if self.busy() and (wait_s := self._next_piece - self._clock.monotonic()) > 0:
+            if is_counted and self.busy() and (wait_s := self._next_piece - self._clock.monotonic()) > 0:
                 with anyio.move_on_after(wait_s):
                     while oid not in self._urgent:
                         await self._changed_urgency.wait()
-        except BaseException:
-            self.over(True)
-            raise
-        return True
-
-    def over(self, counted: bool) -> None:
-        """Ends the fetch of a piece, whether it has succeeded or not."""
-        if counted:
-            self._under_way -= 1
-            self._window = 1 if self.busy() else min(self._window + 1, self._pieces)
-            self._let_in()
+            yield
+        finally:
+            if is_counted:
+                self._under_way -= 1
+                self._window = 1 if self.busy() else min(self._window + 1, self._pieces)
+                self._let_in()
 
     def _room(self) -> int:
         """The number of further pieces that are not urgent and may start."""

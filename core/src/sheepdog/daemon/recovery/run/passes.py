@@ -7,11 +7,10 @@ a disk. A rebuild after a failure does not pause, and neither does a shard that 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 from itertools import islice
 
-import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import ShardKey
@@ -20,6 +19,7 @@ from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.errors import SheepdogError
 from sheepdog.model.capacity import headroom
 from sheepdog.model.ids import always_replicated, vid_of
@@ -95,7 +95,6 @@ class Passes(Part):
     _batches: Batches
     _marker: StaleMarker
     _crowding: Crowding
-    _parallel: int
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -110,28 +109,22 @@ class Passes(Part):
         missing, paused = self._missing, False
         listed = iter([key for key in missing.todo if key not in deferred])
 
-        async def work(keys: Iterator[ShardKey]) -> None:
+        async def recover(key: ShardKey) -> None:
             nonlocal paused
-            for key in keys:
-                if not halted() and await self._pauses(key):
-                    paused = True
-                    await checkpoint()
-                    continue
-                await self._pace.turn(halted)
-                if halted():
-                    return
-                if key in missing.todo:
-                    self.paused = paused
-                    await missing.bring(key)
+            if await self._pauses(key):
+                paused = True
+                return await checkpoint()
+            await self._pace.turn(halted)
+            if not halted() and key in missing.todo:
+                self.paused = paused
+                await missing.bring(key)
 
         self.is_running = True
         try:
             while not halted() and (some := list(islice(listed, AT_ONCE))):
                 await self._try_batches(some, halted)
-                left = (key for key in some if key in missing.todo)
-                async with anyio.create_task_group() as tasks:
-                    for _ in range(self._parallel):
-                        tasks.start_soon(work, left)
+                left = (key for key in some if key in missing.todo and not halted())
+                await for_each(left, recover, at_once=self._shared.parallel)
         finally:
             self.is_running = False
         if paused and not self.paused:

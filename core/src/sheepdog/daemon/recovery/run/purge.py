@@ -23,6 +23,7 @@ from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.fetch import Finder, indexes
+from sheepdog.daemon.runtime.awaiting import for_each
 from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
@@ -101,20 +102,16 @@ class Purger(Part):
         for first in range(0, len(ordered), SHARDS_MAX):
             if self._batches.usable and generation == self._shared.generation:
                 complete |= await self._batches.complete(ordered[first : first + SHARDS_MAX])
-        remaining = (key for key in ordered if key.oid not in complete)
 
-        async def work() -> None:
-            for key in remaining:
-                try:
-                    if generation != self._shared.generation or await self._is_needed(key, recovered):
-                        needed.add(key.oid)
-                except SheepdogError as error:
-                    logger.debug("oid=%016x is kept: %s", key.oid, error)
+        async def check(key: ShardKey) -> None:
+            try:
+                if generation != self._shared.generation or await self._is_needed(key, recovered):
                     needed.add(key.oid)
+            except SheepdogError as error:
+                logger.debug("oid=%016x is kept: %s", key.oid, error)
+                needed.add(key.oid)
 
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(PARALLEL, len(keys))):
-                tasks.start_soon(work)
+        await for_each((key for key in ordered if key.oid not in complete), check, at_once=min(PARALLEL, len(keys)))
         return needed
 
     async def _is_needed(self, key: ShardKey, recovered: bool) -> bool:

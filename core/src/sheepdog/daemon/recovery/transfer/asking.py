@@ -133,9 +133,8 @@ class Asker(Part):
         epoch, pace, left = self._state.epoch, self._pace, deque(runs)
         data, vouched = bytearray(), True
         while left:
-            counted, room = await pace.wait_turn(key.oid), pace.piece_bytes(key.oid)
-            try:
-                for begin, end in _take(left, room):
+            async with pace.piece(key.oid):
+                for begin, end in _take(left, pace.piece_bytes(key.oid)):
                     self._still(epoch)
                     if node == self._state.me.id:
                         answer = await self._ask_own(key, version, end - begin, begin)
@@ -145,8 +144,6 @@ class Asker(Part):
                         return replace(answer, content=None)
                     data += answer.content
                     vouched = vouched and answer.vouched
-            finally:
-                pace.over(counted)
         return Answer(data, version, vouched=vouched)
 
     async def _ask_differences(
@@ -186,14 +183,11 @@ class Asker(Part):
         epoch, pace = self._state.epoch, self._pace
         if length > pace.piece_bytes(key.oid):
             return None
-        counted = await pace.wait_turn(key.oid)
-        try:
+        async with pace.piece(key.oid):
             if length > pace.piece_bytes(key.oid):
                 return None
             self._still(epoch)
             return await self._ask_piece(node, key, placement, older, 0, length, into=huge_pages.take(length))
-        finally:
-            pace.over(counted)
 
     async def _ask_held(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, receive: Receive | None
@@ -209,13 +203,10 @@ class Asker(Part):
         offset, first, vouched = 0, None, True
         try:
             while True:
-                counted = await self._pace.wait_turn(key.oid)
-                try:
+                async with self._pace.piece(key.oid):
                     self._still(epoch)
                     room = self._pace.piece_bytes(key.oid) if offset else HELD_BYTES_FIRST
                     answer = await self._ask_piece(node, key, placement, older, offset, room, how=WITHOUT_ZEROS)
-                finally:
-                    self._pace.over(counted)
                 if first is None and (answer.content is None or not answer.encoded):
                     return answer if answer.content is None else None
                 if answer.corrupt:
@@ -271,16 +262,14 @@ class Asker(Part):
             while asked < length:
                 offset, size = asked, min(self._pace.piece_bytes(key.oid), length - asked)
                 asked += size
-                counted = await self._pace.wait_turn(key.oid)
-                room = whole[offset : offset + size] if writer is None else memoryview(self._room())[:size]
-                try:
-                    self._still(epoch)
-                    answer = answers[offset] = await self._ask_into(node, key, placement, older, offset, room)
-                except SheepdogError as error:
-                    trouble.append(error)
-                    break
-                finally:
-                    self._pace.over(counted)
+                async with self._pace.piece(key.oid):
+                    room = whole[offset : offset + size] if writer is None else memoryview(self._room())[:size]
+                    try:
+                        self._still(epoch)
+                        answer = answers[offset] = await self._ask_into(node, key, placement, older, offset, room)
+                    except SheepdogError as error:
+                        trouble.append(error)
+                        break
                 content = answer.content
                 if writer is not None and content is not None and len(content):
                     writer.add(room[: len(content)], offset, self._pace.write_bytes(key.oid))

@@ -115,11 +115,8 @@ class Batches(Part):
             lambda: [_read(store, key, epoch) if (epoch := self._index.newest(key)) else ABSENT for key in keys]
         )
         digests = [_digest(one[0]) if isinstance(one, list) else b"" for one in own]
-        counted = await self._pace.wait_turn(0)
-        try:
+        async with self._pace.piece(0):
             answer = await self._query(node, ReplicasQuery(self._state.epoch, keys, self._pace.piece_bytes(0), digests))
-        finally:
-            self._pace.over(counted)
         if answer["busy"]:
             self._pace.source_busy()
         found = messages.sequence(answer, "replicas")

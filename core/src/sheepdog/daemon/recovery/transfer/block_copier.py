@@ -6,7 +6,7 @@ The blocks of an erasure-coded shard that no node serves are computed from those
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -114,8 +114,7 @@ class BlockCopier(Part):
                     self._pace.received(sum(map(len, runs)))
 
         epoch = self._state.epoch
-        counted = await self._pace.wait_turn(0) if objects and not urgent else None
-        try:
+        async with self._pace.piece(0) if objects and not urgent else nullcontext():
             while epoch == self._state.epoch:
                 by_node: dict[NodeId, list[ShardKey]] = {}
                 for oid, one in objects.items():
@@ -124,9 +123,6 @@ class BlockCopier(Part):
                 if not by_node:
                     break
                 await each({node: partial(ask, node, keys) for node, keys in by_node.items()})
-        finally:
-            if counted is not None:
-                self._pace.over(counted)
         found = [ShardKey(oid, index) for oid, one in objects.items() if one.is_complete for index in one.wanted]
         if not urgent and len(found) < len(blocks) and (failure or epoch != self._state.epoch):
             raise failure or RequestError("the epoch changed", result=Result.OLD_NODE_VER)

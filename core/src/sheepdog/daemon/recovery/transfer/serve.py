@@ -35,17 +35,12 @@ Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on s
 class VersionServer(Part):
     """Answers from the store and the recovery state of one node."""
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self.served = 0
-        """The number of requests from recovering nodes so far."""
-
     def serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         """Sends the live shard, or else a stale version of the requested epoch or a later one.
 
         The reply has the requested range, which the end of the object may shorten, and the epoch of the version.
         """
-        self.served += 1
+        self._pace.served += 1
         if self._shards.is_gated(key):
             answer(Result.NETWORK_ERROR, None, b"")
             return
