@@ -85,7 +85,9 @@ def plug_again(world, host, path):
             return
         with world.commands._session(host) as session:
             response = session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512))
-        if response.result and b"duplicate path" not in bytes(response.body):  # an earlier attempt has succeeded
+        # A node that has yet to notice the loss of the former disk also calls the path a duplicate.
+        has_succeeded = b"duplicate path" in bytes(response.body) and host.disks[path].root.entries.keys() - PROBES
+        if response.result and not has_succeeded:
             raise RequestError(bytes(response.body).decode(), result=response.result)
 
     world.commands.insist(f"plug {host.name}:{path} again", attempt)
