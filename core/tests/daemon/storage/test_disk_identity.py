@@ -304,6 +304,7 @@ def test_own_files_are_no_new_disk(host):
 @pytest.mark.parametrize("action", ["open", "mark_stale"])
 def test_disk_goes_after_its_survey(host, monkeypatch, action, is_late):
     """The empty mount point would pass for a disk without shards, and get the writes of the logs."""
+    pytest.importorskip("sheepdog_store_packs")
     found, make, path = survey(host.config), plugins.make_object_store, str(host.one)
     bay = DiskBay(host.config, host.serve(0), None, StoreDirectory(str(host.base)), Notes(), None, "plain", None)
     if is_late:
