@@ -97,5 +97,8 @@ def replace_damaged_disks(world, node):
     """A running node waits for a disk whose label is damaged, until the operator acts."""
     said = "\n".join(node.errors)
     for path in sorted(set(re.findall(r"waits for the disk (\S+): it (?:has lost its label|is an old|belongs)", said))):
-        node.errors.clear()
-        plug_again(world, node.host, path)
+        if (disk := (node.host, path)) not in world.lost_disks:  # the operator would plug its empty mount point
+            node.errors.clear()
+            world.lost_disks.add(disk)
+            plug_again(world, *disk)
+            world.lost_disks.remove(disk)
