@@ -8,9 +8,10 @@ from sheepdog.model.ids import data_oid
 from sheepdog.model.ring import Ring
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
+from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_packs import log_format
 
-from .outages import OBJECTS, SIZE, Scene
+from .outages import OBJECTS, POLICY_2_1, SIZE, Scene
 from .test_lost_logs import BLOCK, PACKS_END, PACKS_LOG, machines  # noqa: F401  a fixture
 
 
@@ -86,3 +87,60 @@ def test_a_new_member_does_not_spread_the_loss(machines, tmp_path, place):  # no
         await read_everywhere(scene, oid, victim)
 
     simulate(1, scenario, setup="init")
+
+
+LARGE = 256 << 10  # its bytes are not in the undo log
+
+
+def rot_in_the_last_record(base):
+    with open(base / PACKS_LOG, "r+b") as log:
+        os.pwrite(log.fileno(), b"rot", log_format.read_log(f"{base}/obj/packs").records[-1].at + 50)
+
+
+def rot_in_the_written_block(base):
+    for pack in (base / "obj/packs").glob("*.pack"):
+        with pack.open("r+b") as file:
+            if (at := file.read().find(b"3" * BLOCK)) >= 0:
+                os.pwrite(file.fileno(), b"rot", at)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "length", "rot"),
+    [
+        pytest.param(0, LARGE, rot_in_the_last_record, id="new blocks"),
+        pytest.param(0, 1 << 20, rot_in_the_last_record, id="whole object"),
+        pytest.param(LARGE, LARGE, rot_in_the_written_block, id="in place"),
+    ],
+)
+def test_a_data_shard_does_not_undo_a_large_write(machines, tmp_path, earlier, length, rot):  # noqa: F811
+    """The parity is not computed from a shard whose node cannot prove that it has its last write."""
+    offset = 0 if length == 1 << 20 else LARGE
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3, POLICY_2_1)
+        oid, client = data_oid(scene.vid, 0), simulation.client("guest")
+        victim = next(node for node in scene.nodes if node.sheep.placer.placement(oid).index == 0)
+        base = tmp_path / str(victim.number)
+        if earlier:
+            await client.write(oid, offset, b"2" * earlier)
+        end = (base / PACKS_END).read_bytes()
+        await client.write(oid, offset, b"3" * length)
+        await scene.crash()
+
+        def damage():
+            (base / PACKS_END).write_bytes(end)
+            rot(base)
+
+        machines.damage = damage
+        await scene.start(victim.number)
+        for node in scene.nodes:
+            if node is not victim:
+                await simulation.restart(node.number)
+        await simulation.until(lambda: victim.sheep.state.serving, "the end of the outage")
+
+        reader = simulation.client("reader")
+        for _ in range(2):
+            assert set(await reader.read(oid, offset, length)) == set(b"3")
+            await simulation.settled()
+
+    simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])

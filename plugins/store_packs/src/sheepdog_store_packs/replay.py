@@ -48,6 +48,8 @@ class BlockReplay:
     """The size of each slot that is gone."""
     interrupted: list[BlockChange] = field(default_factory=list)
     """The intents without a ``FLUSHED``."""
+    is_torn: bool = False
+    """A block of one has neither the old nor the new content. It may also have been acknowledged, and then damaged."""
 
 
 def rows_of(records: Sequence[Record]) -> Batch:
@@ -83,7 +85,7 @@ def blocks_of(records: Sequence[Record], rows: Batch, stored: Stored) -> BlockRe
         slot = replay.slots.setdefault(change.slot, SlotReplay())
         if kind is Kind.INTENT and (change.number, change.slot, change.first) not in flushed:
             replay.interrupted.append(change)
-            _examine(slot, change, stored)
+            replay.is_torn |= _examine(slot, change, stored)
         elif kind is Kind.PUNCH:
             slot.supersede(blocks)
             slot.punched.update(blocks)
@@ -106,13 +108,18 @@ def outcomes(replay: BlockReplay) -> Iterator[BlockChange]:
             yield BlockChange(Kind.STORED, 0, intent.slot, first, end - first << 12, sums)
 
 
-def _examine(slot: SlotReplay, intent: BlockChange, stored: Stored) -> None:
+def _examine(slot: SlotReplay, intent: BlockChange, stored: Stored) -> bool:
+    """Returns whether a block is torn."""
     content, saved = stored(intent.slot + (intent.first << 12), intent.length)
+    is_torn = False
     for block, (found, new, old) in enumerate(
         zip(checksums_of(content), intent.sums, saved, strict=True), intent.first
     ):
         if found == new:
             slot.sums[block] = new
             slot.supersede(range(block, block + 1))
-        elif block not in slot.data and found != slot.sums.get(block, old):
-            slot.sums[block] = UNKNOWN
+        elif found != slot.sums.get(block, old):
+            is_torn = True
+            if block not in slot.data:
+                slot.sums[block] = UNKNOWN
+    return is_torn

@@ -237,6 +237,8 @@ class OpenedDisk(LoggedDisk):
     def _restore_blocks(self, records: Sequence[Record], rows: Batch, *, frees: bool) -> None:
         files, blocks = self.files, self.blocks
         outcome, holes = replay.blocks_of(records, rows, self._stored), list[tuple[int, int]]()
+        if outcome.is_torn and self._options.log_torn is not None:
+            self._options.log_torn()
         for at, slot in outcome.slots.items():
             if not files.has_slot(at):
                 continue

@@ -370,6 +370,9 @@ class Resyncer(Part):
         parts = {index: answer.content for index, answer in answers.items() if answer.content is not None}
         live, reserved = set(parts), any(answer.reserved for answer in answers.values())
         if len(parts) < need:
+            corrupt = sum(answer.corrupt for answer in answers.values())
+            if len(parts) + corrupt >= need and await self.repair_by_block(oid, placement):
+                return 0  # their good blocks are certain, while a stale shard of this epoch may lack a write
             found = await self._finder.find(oid, placement, need, skip_own=placement.index not in live)
             if len(found.parts) < need:
                 found = await search_elsewhere(
