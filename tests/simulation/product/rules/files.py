@@ -17,6 +17,8 @@ class Files:
     def __init__(self, watch):
         self._watch = watch
         self._checked = {}  # by node, the last epoch for which it has saved that its store is checked
+        self._forgetting = set()  # the directories in which epochs have been removed
+        hooks.before(StoreDirectory, "remove_epochs", lambda directory, *_: self._forgetting.add(directory))
         hooks.before(FileSystem, "name", self._named)
         hooks.after(StoreDirectory, "write_epoch", self._epoch_saved)
         hooks.before(FileNotes, "_save", self._saving)
@@ -35,10 +37,12 @@ class Files:
             if any(directory is running.node.host.find(running.node.base + folder) for folder in folders):
                 assert not inode.history, f"{running.node.name} replaces {name} with a file that is not flushed"
 
-    def _epoch_saved(self, _, epoch, __):
-        """Another thread may be replacing the file with the same epoch."""
+    def _epoch_saved(self, directory, epoch, _):
+        """Another thread may be replacing the file with the same epoch, or emptying the log of a new member."""
         if running := self._sound():
-            file = running.stored.file(f"epoch/{epoch_file_name(epoch)}")
+            file = running.stored.file(name := f"epoch/{epoch_file_name(epoch)}")
+            if directory in self._forgetting and not running.node.host.find(f"{running.node.base}/{name}"):
+                return
             assert file and file.durable_size, f"{running.node.name} has saved epoch {epoch}, but not durably"
 
     def _saved(self, _):
