@@ -162,6 +162,26 @@ def test_one_of_two_disks(three: Hosts) -> None:
     assert str(disk.place) in hosts.must(1, "dog", "node", "md", "info")
 
 
+def test_a_late_disk_of_a_node_that_may_lack_writes(three: Hosts) -> None:
+    """No epoch vouches for the shards of that disk. The node still uses it again by itself, and fills it."""
+    hosts, (_, disk), volume = three, three.disks[1], Volume(three)
+    hosts.wait_healthy()
+    set_seconds(hosts, 1, "recovery-delay", 1)
+    hosts.stop(*hosts.all)
+    (hosts.base / "host1" / "data" / "recovery.active").unlink()
+    disk.unmount()
+    hosts.start(1)
+    wait_for(lambda: "continues without the disk" in log_of(hosts, 1), "the end of the grace period")
+    for host in (0, 2):
+        hosts.start(host)
+    hosts.wait_health(f"disk {disk.place} was removed", asked=0)
+
+    disk.mend()
+
+    wait_for(lambda: "is back, and is filled again" in log_of(hosts, 1), "the disk's return")
+    volume.check(1)
+
+
 def test_outage_with_late_disks(three: Hosts) -> None:
     """The cluster waits while it lacks data, and continues without a disk once the others have it all."""
     hosts, volume = three, Volume(three)

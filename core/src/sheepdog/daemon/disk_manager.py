@@ -308,13 +308,13 @@ class DiskManager:
         last, _ = await self._membership.log.last_with_disks()
         progress, known = self._recovery.shared.notes.progress, self._identity.disks()
         valid = 0 if self._identity.disk_outdated else min(last, progress.retired, progress.standby or last)
-        lacks_log, changed = self._bay.has_logged_writes, dict[str, DiskRecord]()
+        lacks_log, changed = self._bay.has_logged_writes or not valid, dict[str, DiskRecord]()
         for path, why in reasons.items():
             if why == UNPLUGGED:
                 changed[path] = replace(known[path], out=why, plugged=False, valid_until=0)
             else:
                 logger.error("the node continues without the disk %s: %s", path, why)
-                changed[path] = replace(known[path], out=why, valid_until=valid, lacks_log=lacks_log)
+                changed[path] = replace(known[path], out=why, valid_until=valid or 1, lacks_log=lacks_log)
         if lost := [path for path in reasons if not known[path].out]:
             await self._recovery.disks_given_up(last, lost)
             await self._recover_at_join(lost=True)

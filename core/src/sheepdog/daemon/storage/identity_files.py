@@ -36,7 +36,7 @@ class DiskRecord:
     :param plugged: ``dog node md plug`` added the disk, and the command line does not name it.
     :param out: why the disk is not used any more; empty while it is in use.
     :param valid_until: if not 0, the node gave up waiting for the disk, whose shards have all writes up to this epoch.
-    :param lacks_log: but some of those writes were only in a log of the base directory, which is gone.
+    :param lacks_log: but some of those writes may be missing, because a log or the node's record of them is gone.
     """
 
     id: str = ""
