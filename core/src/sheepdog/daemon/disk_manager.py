@@ -383,7 +383,7 @@ class DiskManager:
         if is_lost or is_outdated or found.disks_moved:
             await self._recover_at_join(lost=is_lost or is_outdated)
         if is_lost:
-            await self._recovery.data_lost(last)
+            await self._recovery.data_lost(last, lacks_writes=damage.disk_outdated and not found.accepted)
         if is_outdated:
             await self._recovery.retire_all(last or 1)
 

@@ -167,9 +167,10 @@ class Recovery(Protocol):
     async def answer(self, question: dict[str, Any]) -> dict[str, Any]:  # Any: what CBOR carries
         """Serves a node that asks for the record of changes, or about a batch of shards."""
 
-    async def data_lost(self, epoch: int) -> None:
+    async def data_lost(self, epoch: int, *, lacks_writes: bool = False) -> None:
         """Records, before this sheep serves, that objects which it stored up to ``epoch`` may be gone.
 
+        :param lacks_writes: those that are left may also lack acknowledged writes.
         :raises ConfigError: that cannot be stored.
         """
 

@@ -22,6 +22,7 @@ SILENT, CORRUPT, LOSSY, REMOVED = (
     Answer(None, 0, lossy=9),
     Answer(None, 0, removed=2),
 )
+SUSPECT = Answer(b"x", 1, lossy=2, suspect=True)
 
 # ---- the newest version
 
@@ -46,6 +47,8 @@ def verdict(epochs, members, versions, *, need=1, removed="", behind="", quiet="
                 reply = {IDS[name]: len(rings) for name in behind if len(rings) < question.before}
             elif isinstance(reply := versions.get(names[question.node], 0), int):
                 reply = Answer(b"x" if reply >= question.epoch else None, reply)
+            elif reply is SUSPECT and reply.version < question.epoch:
+                reply = replace(reply, content=None)
     except StopIteration as end:
         found = end.value
     outcomes = (
@@ -66,6 +69,10 @@ CASES = {
     "one of them was removed": ("ab cd ae", "ae", {"a": 1}, {"removed": "c"}, "awaits d"),
     "all were removed": ("ab cd ae", "ae", {"a": 1}, {"removed": "cd"}, "from a"),
     "removed with the only replicas": ("cd ae", "ae", {}, {"removed": "cd"}, "lost"),
+    "a damaged log, and an absent replica": ("ab ac", "ac", {"a": SUSPECT}, {}, "awaits b"),
+    "a damaged log, and a removed replica": ("ab ac", "ac", {"a": SUSPECT}, {"removed": "b"}, "from a"),
+    "a damaged log, and a better replica": ("ab cd", "abcd", {"a": SUSPECT, "b": 1}, {}, "from b"),
+    "a damaged log, and an absent shard": ("abc", "ab", {"a": SUSPECT, "b": 1}, {"need": 2}, "awaits c"),
     "a lost disk proves nothing": ("ab cd", "acd", {"a": 1, "c": LOSSY, "d": LOSSY}, {}, "lost"),
     "nor does the own one": ("ab cd", "ac", {"a": 1}, {"lacking": (IDS["c"], 2)}, "awaits d"),
     "the own lack proves": ("ab cd", "ac", {"a": 1}, {"lacking": (IDS["c"], 1)}, "from a"),

@@ -109,7 +109,7 @@ class DirectoryCheck(DirectoryGuard):
             if not report.empty:
                 await log.write_config()
         if erase or identity.disk_lost or (report.empty and (outdated or any(node.id == me for node in before))):
-            await backend.recovery.data_lost(epoch)
+            await backend.recovery.data_lost(epoch, lacks_writes=identity.disk_outdated and not report.accepted)
         if erase:
             logger.warning("%s is an old copy; its objects are erased and rebuilt from the other hosts", report.base)
             await backend.switch(self._state.store_name)

@@ -147,6 +147,7 @@ class Recovery:
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
         self.disks_given_up, self.awaited = saved.disks_given_up, deferral.awaited
+        self.vids_with_objects = lister.vids_with_objects
         self.maintenance_changed, self.completed = loop.maintenance_changed, completion.completed
         self.run, self.stale, self.is_in_maintenance = self._runner.run, shared.index, deferral.is_in_maintenance
 
@@ -200,10 +201,6 @@ class Recovery:
         self._placer.forget(vids)
         self.volume_deleted()
         self.sweeper.hurry()
-
-    async def vids_with_objects(self) -> set[int]:
-        """See ``interfaces.Recovery``."""
-        return await self._lister.vids_with_objects()
 
     def membership_changed(self, old_ring: Ring, lifted: bool) -> None:
         """Starts a recovery for the current ring, which replaces a running one."""

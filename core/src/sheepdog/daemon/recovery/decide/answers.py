@@ -31,7 +31,7 @@ class Answer:
     encoded: bool = False  # the content is the body that WITHOUT_ZEROS or BLOCK_HASHES has asked for
     reserved: bool = False  # the shard's space is preallocated, in a thin cluster
     sums: array[int] | None = None  # the block checksums of the whole content, if this node has computed them
-    suspect: bool = False  # no bytes were asked for, and the node knows of damage (``Shards.suspects``)
+    suspect: bool = False  # ``Progress.doubted``; or no bytes of a live shard that is among ``Shards.suspects``
     bad: BadBlocks = field(default_factory=dict)  # the blocks that the content lacks, if ``salvage`` has asked
 
     @property
@@ -52,6 +52,7 @@ class Found:
     :param version: the epoch of the oldest version among the parts, or ``LIVE`` if all are live.
     :param doubtful: nodes that may have the object are absent or do not answer, or their shards are corrupt.
     :param corrupt: a shard was corrupt.
+    :param suspect: a shard that may lack writes was left out.
     :param removed: the object was removed after any version that may exist.
     :param since: the epoch that is in doubt. A version that was valid then or later is the newest one.
     :param own: the only part is this node's stale version of this epoch.
@@ -67,6 +68,7 @@ class Found:
     version: int = LIVE
     doubtful: bool = False
     corrupt: bool = False
+    suspect: bool = False
     removed: bool = False
     since: int = 0
     own: int = 0

@@ -12,7 +12,8 @@ An epoch that no member has logged is doubtful in the same way while a member of
 nodes took part in it then. This holds in a thin cluster, from the last clean epoch on.
 
 A node that may have lost writes, for example with a damaged log, marks its shards stale under the current epoch. Such a
-replica is used only if no other replica node has a live one.
+replica is used only if no other replica node has a live one. If the node knows of the damage, its shards are *suspect*,
+and the search also waits for the absent nodes that may have the object.
 
 In a clean epoch, each member has handed over all that it held before. So the search skips an older epoch if one of the
 object's replica nodes in it was a member of a later clean epoch, even if that node is absent now. A version from that
@@ -31,7 +32,7 @@ absence of the others.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, TypeAlias
 
 from sheepdog.contracts.store import REPLICA
@@ -93,6 +94,7 @@ class Search:
     removed: Set[str] = frozenset()
     lacking: tuple[NodeId | None, int] = (None, 0)
     is_thin: bool = False
+    takes_suspects: bool = False
 
     def steps(self) -> Steps:
         """Yields questions, takes their replies, and returns the verdict."""
@@ -101,6 +103,8 @@ class Search:
             found = yield from _Walk(self, behind := (yield AskBehind())).steps()
             while behind and not (found.parts or found.silent or found.awaited or found.corrupt):
                 found = yield from _Walk(self, behind := (yield AskBehind(min(behind.values())))).steps()
+        if found.suspect and len(found.parts) < self.need and not (found.silent or found.awaited):
+            return (yield from replace(self, takes_suspects=True).steps())
         assert not (found.removed and found.parts), "an object would return after its removal"
         return found
 
@@ -225,6 +229,8 @@ class _Walk:
             found.corrupt, found.since = True, found.since or epoch
         elif self._removed_in >= epoch:
             found.removed = True
+        elif answer.suspect and answer.content is not None and not self._search.takes_suspects:
+            found.suspect = found.doubtful = True
         else:
             return answer
         return None

@@ -73,6 +73,7 @@ class Progress:
     :param standby: if not 0, the node has standby shards, which have all writes up to this epoch (``standby``).
     :param standby_zones: the zones of the kept ring for which it has them.
     :param unproven: a write log was torn, and no epoch has become clean since (``unproven``).
+    :param doubted: until then, stale versions up to this epoch may lack writes, because a log was damaged.
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.
     """
@@ -88,6 +89,7 @@ class Progress:
     standby: int = 0
     standby_zones: int = 0
     unproven: bool = False
+    doubted: int = 0
 
     def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """In their order, the unchecked epochs before ``last``, and the lowered replica counts (by vid) up to it."""

@@ -25,7 +25,7 @@ T = TypeVar("T")
 # data is unverified, whether the node has active clients, whether the shard is reserved, and a value that depends on
 # the request's flag (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
 VERSION = Struct("<4xIIIIHHI")
-SUSPECT = 2  # in the field "unverified", after a read of no bytes: the live shard is among ``Shards.suspects``
+SUSPECT = 2  # in the field "unverified", see ``Answer.suspect``
 
 
 class StaleIndex:

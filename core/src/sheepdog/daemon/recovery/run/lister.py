@@ -11,6 +11,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, field
+from functools import partial, reduce
 from itertools import chain
 from typing import TypeAlias
 
@@ -35,7 +36,7 @@ from sheepdog.daemon.recovery.records.notes import Progress
 from sheepdog.daemon.recovery.records.versions import VERSION
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.fetch import Finder
-from sheepdog.daemon.runtime.awaiting import for_each
+from sheepdog.daemon.runtime.awaiting import each, for_each
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, is_inode, vid_of
@@ -182,16 +183,11 @@ class Lister(Part):
         return None if rest is None else listed.add(rest)
 
     async def _lists(self, nodes: Collection[NodeId], epoch: int) -> Listed | None:
-        together, complete = Listed(), True
+        async def ask(node: NodeId) -> Listed | None:
+            return await self._inventory(node, epoch) or await self._list(node, epoch)
 
-        async def ask(node: NodeId) -> None:
-            nonlocal complete
-            listed = await self._inventory(node, epoch) or await self._list(node, epoch)
-            complete = complete and listed is not None
-            together.add(listed or Listed())
-
-        await for_each(nodes, ask, at_once=len(nodes))
-        return together if complete else None
+        lists = [one for one in (await each({node: partial(ask, node) for node in nodes})).values() if one]
+        return reduce(Listed.add, lists, Listed()) if len(lists) == len(nodes) else None
 
     async def _inventory(self, node: NodeId, epoch: int) -> Listed | None:
         """As ``_list``; ``None`` also in a classic cluster, or if the node runs an older release."""
@@ -306,13 +302,13 @@ class Lister(Part):
         return max(found, default=0), known.clean_epoch_of
 
     async def lacking(
-        self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool], each: Sequence[Bitmaps] = ()
+        self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool], held: Sequence[Bitmaps] = ()
     ) -> dict[ShardKey, None]:
         """The missing shards of ``oids``: first the inodes, then the objects with the fewest shards to spare.
 
         :param oids: ascending.
         :param unwanted: returns true for an object that must not be recovered.
-        :param each: the objects of each member that has sent an inventory.
+        :param held: the objects of each member that has sent an inventory.
         """
         locate, ranks = self._placer.locator(self._state.ring), defaultdict[int, list[ShardKey]](list)
         group, needed, shards = -1, 0, list[int]()
@@ -326,9 +322,9 @@ class Lister(Part):
                 continue
             if vid_of(oid) not in vdis.schemes:
                 vdis.guessed.add(vid_of(oid))
-            if each and oid >> SHIFT != group:
+            if held and oid >> SHIFT != group:
                 group, needed = oid >> SHIFT, self._placer.placement(oid).scheme.shards_to_read
-                shards = [bitmaps[group] for bitmaps in each if group in bitmaps]
+                shards = [bitmaps[group] for bitmaps in held if group in bitmaps]
             spare = sum(bits >> (oid & INSIDE) & 1 for bits in shards) - needed
             ranks[max(spare, 0) if is_data(oid) else -1] += keys
         todo: dict[ShardKey, None] = {}

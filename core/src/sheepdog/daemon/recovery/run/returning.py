@@ -81,12 +81,8 @@ class Returning(Part):
     async def note_retired(self, epoch: int) -> None:
         noted = self._shared.notes.progress
         is_new = noted.retired != epoch or noted.lowered or noted.standby
-        if (
-            self._shared.replicas.is_sifted
-            and noted.ctime == self._state.ctime
-            and is_new
-            and not self._state.lacks_disks
-        ):
+        is_sifted = self._shared.replicas.is_sifted and not self._state.lacks_disks
+        if is_sifted and is_new and noted.ctime == self._state.ctime:
             noted.retired, noted.lowered = epoch, []
             await self._executor.run(self._shared.notes.save)
 
@@ -175,7 +171,7 @@ class SavedProgress(Part):
 
     def end_doubt(self) -> None:
         """Records that no replica is unproven, and saves the progress in the background."""
-        self._shared.progress.unproven = False
+        self._shared.progress.unproven, self._shared.progress.doubted = False, 0
         self._unproven.doubt_all(False)
         self.save_soon()
 
@@ -199,10 +195,10 @@ class SavedProgress(Part):
             progress.disks = disks
             self.save_soon()
 
-    async def data_lost(self, epoch: int) -> None:
-        """Records durably, before this node serves, that objects which it stored up to ``epoch`` may be gone."""
+    async def data_lost(self, epoch: int, *, lacks_writes: bool = False) -> None:
+        """See ``interfaces.Recovery``."""
         self._returning.lossy_before = None
-        await self._lost(epoch)
+        await self._lost(epoch, epoch * lacks_writes)
 
     async def disks_given_up(self, epoch: int, paths: Collection[str]) -> None:
         """As ``data_lost``, on a node that lacks its disks, for those that it will do without."""
@@ -212,7 +208,7 @@ class SavedProgress(Part):
         progress.disks = [path for path in progress.disks if path not in paths]
         await self._lost(epoch)
 
-    async def _lost(self, epoch: int) -> None:
+    async def _lost(self, epoch: int, doubted: int = 0) -> None:
         notes = self._shared.notes
         if notes.progress.ctime != self._state.ctime:
             if self._shared.replicas.now is ABSENT:
@@ -220,5 +216,6 @@ class SavedProgress(Part):
             notes.progress = Progress(ctime=self._state.ctime)
             notes.forget_removals()
         notes.progress.lossy = max(notes.progress.lossy, epoch)
+        notes.progress.doubted = max(notes.progress.doubted, doubted)
         await self._executor.run(notes.save)
         self._index.forget()

@@ -340,7 +340,7 @@ class Asker(Part):
             return None if count < 0 else buffer[:count], version
 
         answer = await self._from_own(key, read)
-        answer.suspect = not length and answer.version == LIVE and bool(self._shards.suspects((key,)))
+        answer.suspect |= not length and answer.version == LIVE and bool(self._shards.suspects((key,)))
         return answer
 
     async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
@@ -353,7 +353,8 @@ class Asker(Part):
             if content is None:
                 return Answer(None, version, shared.progress.lossy)
             vouched, reserved = reader.vouched(key, version, 0, len(content)), reader.reserved(key, version)
-            return Answer(content, version, shared.progress.lossy, vouched=vouched, reserved=reserved)
+            suspect = version <= shared.progress.doubted
+            return Answer(content, version, shared.progress.lossy, vouched=vouched, reserved=reserved, suspect=suspect)
 
         try:
             return await self._executor.run(work)

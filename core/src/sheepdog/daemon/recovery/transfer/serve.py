@@ -160,7 +160,7 @@ class VersionServer(Part):
         as_asked: int = 0,
     ) -> bytes:
         lossy, removed = self._shared.progress.lossy, self._shared.removed_in(key.oid)
-        doubted = SUSPECT if suspect else not vouched
+        doubted = SUSPECT if suspect or 0 < version <= self._shared.progress.doubted else not vouched
         return VERSION.pack(version, lossy, removed, doubted, self._pace.busy_here(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
