@@ -161,8 +161,10 @@ class Server:
         committed, known = log.lists.at(log.raftCommitIndex), log.lists.known
         latest = Latest(known if known is not None and known.index > committed.index else committed, log.end)
         if latest != self._noted:
-            # The first write is durable, because a voter without the file counts as one that has lost its log.
-            latest.write(self._options.directory, log.address, flush=self._noted is None)
+            # The first write is durable, because a voter without the file counts as one that has lost its log. So
+            # is each new list: with a former one and without its log, the founder would take itself for the only voter.
+            is_new = self._noted is None or self._noted.voters != latest.voters
+            latest.write(self._options.directory, log.address, flush=is_new)
             self._noted = latest
 
     def _note_connections(self, log: ReplicatedLog) -> None:

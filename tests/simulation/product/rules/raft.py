@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from pysyncobj.transport import TCPTransport
 
-from sheepdog_cluster_raft.journal import Frame, frames, unpack_snapshot
+from sheepdog_cluster_raft.journal import LATEST, Frame, Latest, frames, pack_voters, unpack_snapshot
 
 from ..hosts import BASE
 from ..system.kernel import kernel
@@ -37,6 +37,7 @@ class Raft:
         self._snapshots = {}  # by edition of the file, its last entry
         self._committed = 0, 0  # the index and the term of the last such entry
         hooks.before(TCPTransport, "send", self._sent)
+        hooks.after(Latest, "write", self._noted)
 
     @property
     def leader(self):
@@ -61,6 +62,15 @@ class Raft:
             (_, (_, last, _), *_), _ = unpack_snapshot(durable_content(file), f"the snapshot of {host.name}")
             self._snapshots[edition(file)] = last
         return self._snapshots.get(edition(file), 0) >= index
+
+    def _noted(self, latest, directory, _, **__):
+        """A voter that loses its log goes by this list, and would form a cluster of its own with an earlier one."""
+        host, path, voters = kernel.current.process.host, f"{directory}/{LATEST}", pack_voters(latest.voters)
+        file = host.find(path)
+        if host.name not in self._world.damaged and file and voters in file.read(0, file.size):
+            assert voters in durable_content(durable_file(host, path)), (
+                f"{host.name} has not flushed its list of voters"
+            )
 
     def _sent(self, transport, node, message):
         host, server, kind = kernel.current.process.host, transport._syncObj, message["type"]
