@@ -46,10 +46,9 @@ class Machines:
         else:
             (base / "obj").mkdir(parents=True)
             StoreDirectory(str(base)).write_config(CONFIG)
-        config, storedir = SheepConfig(str(base), (f"{base}/obj",)), StoreDirectory(str(base))
-        storedir.latest_epoch = node.storedir.latest_epoch  # the epochs are in memory
+        config = SheepConfig(str(base), (f"{base}/obj",))
         stores = opening.LocalStores(
-            config, storedir, CONFIG, "packs", node.node.id, 0, plugins.make_object_store,
+            config, StoreDirectory(str(base)), CONFIG, "packs", node.node.id, 0, plugins.make_object_store,
             node.notes.mark_durably, log_torn=partial(note_torn_log, node.notes),
         )  # fmt: skip
         self.stores[node.number] = stores.first

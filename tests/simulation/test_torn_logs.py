@@ -10,6 +10,7 @@ from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_packs import log_format
+from sheepdog_store_packs.log import WriteLog
 
 from .outages import OBJECTS, POLICY_2_1, SIZE, Scene
 from .test_lost_logs import BLOCK, PACKS_END, PACKS_LOG, machines  # noqa: F401  a fixture
@@ -112,9 +113,11 @@ def rot_in_the_written_block(base):
         pytest.param(LARGE, LARGE, rot_in_the_written_block, id="in place"),
     ],
 )
-def test_a_data_shard_does_not_undo_a_large_write(machines, tmp_path, earlier, length, rot):  # noqa: F811
-    """The parity is not computed from a shard whose node cannot prove that it has its last write."""
-    offset = 0 if length == 1 << 20 else LARGE
+def test_a_data_shard_does_not_undo_a_large_write(machines, monkeypatch, tmp_path, earlier, length, rot):  # noqa: F811
+    """The node notices the damage, so the parity is not computed from its shard."""
+    offset, write_end = 0 if length == 1 << 20 else LARGE, WriteLog._write_end
+    # Only a flushed end file outlasts the power loss.
+    monkeypatch.setattr(WriteLog, "_write_end", lambda log, durable: durable and write_end(log, durable=True))
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(3, 3, POLICY_2_1)
@@ -123,15 +126,9 @@ def test_a_data_shard_does_not_undo_a_large_write(machines, tmp_path, earlier, l
         base = tmp_path / str(victim.number)
         if earlier:
             await client.write(oid, offset, b"2" * earlier)
-        end = (base / PACKS_END).read_bytes()
         await client.write(oid, offset, b"3" * length)
         await scene.crash()
-
-        def damage():
-            (base / PACKS_END).write_bytes(end)
-            rot(base)
-
-        machines.damage = damage
+        machines.damage = lambda: rot(base)
         await scene.start(victim.number)
         for node in scene.nodes:
             if node is not victim:

@@ -115,7 +115,6 @@ class DiskBay:
             return LocalStores(
                 config, storedir, storedir.read_config(), self._store_name(), self._me, now_ns, open_plugin, mark,
                 partial(check_lost_writes, storedir, accepted=found.accepted), partial(note_torn_log, self._notes),
-                self._notes.progress.unproven,
             )  # fmt: skip
         except Exception:
             for engine in engines[-1:]:

@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from sheepdog.api import TYPE_BITS, Disk, StoreBusy, StoreError, StoreFull, is_full
+from sheepdog.api import REPLICA, TYPE_BITS, Disk, StoreBusy, StoreError, StoreFull, is_full
 from sheepdog_store_packs.alarm import Alarm
 from sheepdog_store_packs.blocks import Blocks
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind, Pending
@@ -204,6 +204,20 @@ class LoggedDisk(ABC):
                     self.log.confirm()
                 except OSError as error:
                     raise self._log_trouble(error) from error
+
+    def confirm_shard(self, index: int) -> None:
+        """Follows the ``sync`` of a change that core cannot repeat, if it is one of an erasure-coded shard.
+
+        No replica could stand in for that shard, and a resync would compute the parity from it. So a further record
+        or the end file vouches for the change. That record also has the ``FLUSHED`` of a write in place.
+        """
+        if self.durable and index != REPLICA:
+            with self._appending:
+                number = self.log.position.number
+                self._append()
+                self._apply()
+                if self.log.position.number == number:
+                    self.confirm_log()
 
     def complete_writes(self, oid: int) -> None:
         """Flushes the object's large writes in flight, before a change that a crash must not keep without them."""

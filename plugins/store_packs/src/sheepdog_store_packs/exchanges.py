@@ -40,6 +40,7 @@ class Exchanges:
             self._staged[name] = live.serial
         if durable or not disk.durable:
             disk.sync((key.oid,))
+            disk.confirm_shard(key.index)
         return Staged(key, serial, live.serial)
 
     def unstage(self, staged: Staged) -> None:

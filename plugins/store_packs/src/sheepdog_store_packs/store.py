@@ -256,11 +256,15 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         except BaseException:
             disk.copy_borrowed_data(key.oid)
             raise
+        if durable:
+            disk.confirm_shard(key.index)
 
     def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
         with self._locked(name := Name(*key)) as (disk, layout):
             writing.discard(disk, name, layout, offset_bytes, length_bytes)
         _changed(disk, key.oid, durable)
+        if durable:
+            disk.confirm_shard(key.index)
 
     def ready(self, key: ShardKey) -> bool:
         if (found := self._disks.try_find((key[0], key[1], LIVE))) is None:

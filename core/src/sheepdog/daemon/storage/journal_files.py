@@ -14,8 +14,7 @@ import fcntl
 import logging
 import os
 import struct
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -86,15 +85,12 @@ class Left:
     :param first: the number of the file to overwrite first, because the other one has all of its undo state.
     :param number: of the last entry.
     :param tail: the objects of the last ``TAIL_ENTRIES`` entries that change a replica.
-    :param unlogged: the shards of the last ``TAIL_ENTRIES`` erasure-coded changes that the store has made durable
-        itself, so that a replay cannot repeat them. Each has the epoch of its change.
     """
 
     first: int = 0
     number: int = 0
     tail: set[int] = field(default_factory=set)
     undo: UndoMemory = field(default_factory=UndoMemory)
-    unlogged: dict[ShardKey, int] = field(default_factory=dict)
 
 
 class JournalFile:
@@ -345,25 +341,10 @@ def _replay_entries(entries: list[JournalEntry], replay: _Replay, left: Left | N
         for entry in entries:
             left.undo.take(entry)
         left.tail |= {one.oid for one in entries[-TAIL_ENTRIES:] if one.kind in _REPLAYED and one.index == REPLICA}
-        left.unlogged = dict(deque(_unlogged(entries), TAIL_ENTRIES))
         left.undo.drop_complete_exchanges()  # their files may have got other contents since
     records = left.undo.records.values() if left is not None else ()
     kept = [(record.key, record.exchange.old) for record in records if record.exchange is not None]
     return replay.run(entries, kept)
-
-
-def _unlogged(entries: Iterable[JournalEntry]) -> Iterator[tuple[ShardKey, int]]:
-    """The shard and the epoch of each finished erasure-coded change whose entry lacks the new bytes."""
-    epochs: dict[ShardKey, int] = {}
-    for entry in entries:
-        key = ShardKey(entry.oid, entry.index)
-        if entry.kind is JournalKind.UNDO:
-            change = CodedChange.unpack(key, entry.data)
-            epochs[key] = change.record.epoch
-            if change.staged is not None:
-                yield key, epochs[key]
-        elif entry.kind is JournalKind.DONE and not entry.create and key in epochs:
-            yield key, epochs[key]
 
 
 def _check_end(path: str, content: FileContent, placed: Sequence[PlacedEntry], ends: LogEnds | None) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
@@ -31,7 +30,7 @@ from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
 from sheepdog.daemon.storage.manifest import is_only_storage_node, note_journal_place
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
-from sheepdog.errors import ConfigError, StoreFull
+from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
@@ -59,7 +58,6 @@ class LocalStores:
         mark: Callable[[Iterable[int]], None] = lambda _: None,
         before_loss: Callable[[str], None] = lambda _: None,
         log_torn: Callable[[], None] = lambda: None,
-        was_torn: bool = False,
     ) -> None:
         """Opens the store of that name as ``first``, and replays the logs into it.
 
@@ -67,7 +65,6 @@ class LocalStores:
         :param started_ns: now, since 1970. Files that another program has changed until now lose their checksums.
         :param mark: durably marks objects whose replicas may differ after a crash (``recovery.records.notes``).
         :param before_loss: as in ``StoreOptions``, and so is ``log_torn``.
-        :param was_torn: an earlier start has found a torn log, and may have ended before it acted on that.
         :raises ConfigError: the disks cannot be used, a log cannot be read, or ``before_loss`` has refused.
         """
         logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
@@ -94,7 +91,7 @@ class LocalStores:
         storedir.config_written = files.config_written
         self._checksums: Checksums | None = None  # of the last engine that has none of its own
         self._has_lost_log = False
-        self._before_loss, self._note_tear, self._is_torn = before_loss, log_torn, was_torn
+        self._before_loss, self._log_torn = before_loss, log_torn
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
@@ -112,7 +109,7 @@ class LocalStores:
         )
         small_writes.ends.wanted = lambda: small_writes.synced and self._is_thin()
         shift = disk_config.block_size_shift if disk_config is not None else 0
-        replay = partial(self._replay, config, storedir, store, shift, mark)
+        replay = partial(self._replay, config, store, shift, mark)
         if engine is not None:
             self._refuse_absent_journal(config)
             with engine.replaying():
@@ -153,10 +150,6 @@ class LocalStores:
                 "and its former size, and stop it cleanly before you change that option"
             )
 
-    def _log_torn(self) -> None:
-        self._is_torn = True
-        self._note_tear()
-
     def _is_thin(self) -> bool:
         return self._latest.commits is not None
 
@@ -187,20 +180,13 @@ class LocalStores:
             ends.closed()
 
     def _replay(
-        self,
-        config: SheepConfig,
-        storedir: StoreDirectory,
-        store: LocalStore,
-        shift: int,
-        mark: Callable[[Iterable[int]], None],
+        self, config: SheepConfig, store: LocalStore, shift: int, mark: Callable[[Iterable[int]], None]
     ) -> Journal | None:
         small_writes, thin = self._small_writes, self._is_thin()
         small_writes.replay(store, block_size_shift=shift, sparse=thin)
         if store.commits is not None:
             store.commits.confirm_synced()
             mark(sorted(small_writes.left.tail))
-            if self._is_torn:
-                _retire_unproven(store, small_writes.left, storedir.latest_epoch())
         left, ends = Left(undo=small_writes.left.undo), self._journal_ends
         return start_journal(
             config, store, block_size_shift=shift, left=left, leaving=small_writes.begin, ends=ends, sparse=thin
@@ -321,17 +307,3 @@ def start_journal(
         if ends is not None:
             ends.closed()
     return None
-
-
-def _retire_unproven(store: LocalStore, left: Left, epoch: int) -> None:
-    """Marks stale the erasure-coded shards whose last changes may have been in the torn record of a disk's log.
-
-    A resync would compute the parity from such a shard, and so undo the change on all nodes. As a stale version of the
-    last epoch, it is used only if the other shards are too few.
-    """
-    if keys := sorted(store.existing([key for key, its in left.unlogged.items() if its == epoch])):
-        logger.info("erasure-coded shards that may lack their last write, and are rebuilt: %d", len(keys))
-        with suppress(StoreFull):  # a full disk must not keep the node from starting
-            for key in keys:
-                store.retire(key, epoch)
-            store.sync_stale()
