@@ -183,6 +183,31 @@ async def test_stale_shard_is_not_read_during_its_rollback(monkeypatch):
         assert found == [NEWER] * 3
 
 
+async def test_shard_that_is_live_for_its_rollback_is_still_missing(monkeypatch):
+    """The node lists its objects at that moment. Its recovery must not end without the shard."""
+    async with two_one(3) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD)
+        await begin(made, oid, NEW)(1)
+        plane, key = made.sheep[1], ShardKey(oid, 1)
+        plane.store.retire(key, 1)
+        revived, go, retire = threading.Event(), threading.Event(), plane.store.retire
+        monkeypatch.setattr(plane.store, "retire", lambda *what: (revived.set(), go.wait(5), retire(*what)))
+        undo = plane.gateway.striped.undo
+        with plane.batcher:
+            undo.decide(oid, undo.memory.records[oid].number, False, lambda *_: None)
+        await until(revived.is_set, "the rollback")
+
+        try:
+            plane.recovery.membership_changed(plane.state.ring, False)
+            await until(lambda: plane.recovery.status().total or not plane.recovery.status().unfinished, "the list")
+        finally:
+            go.set()
+        await until(lambda: not (plane.recovery.status().unfinished or undo.is_half_way(oid)), "the recovery")
+
+        assert plane.store.exists(key)
+
+
 async def test_rollback_that_waits_for_space(monkeypatch):
     """The primary's low-water mark passes the write meanwhile. The last shard is still rolled back like the others."""
     async with two_one(3) as made:

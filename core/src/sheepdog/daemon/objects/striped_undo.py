@@ -343,10 +343,13 @@ class ShardUndo:
             done(result, None)
 
         self.memory.doubt(record.key, record.number)
+        shards.rolled_back.add(oid)
         shards.run(record.key, lambda: put_back(store, record, durable), ended)
 
     def epoch_is_clean(self, epoch: int) -> None:
         """Drops the decisions that only a rebuild from the shards of earlier epochs needs."""
+        if self._shards is not None:
+            self._shards.rolled_back = set(filter(self.is_half_way, self._shards.rolled_back))
         if self.memory.missed:
             self.memory.forget_missed(epoch)
             if self._shards is not None and (log := self._shards.store.log) is not None:

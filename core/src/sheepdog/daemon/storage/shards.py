@@ -95,6 +95,8 @@ class Shards(ShardQueues):
         """Recovery closes this gate while some shards may have missed changes. It says which ones those are."""
         self.withholds: Callable[[ShardKey], bool] | None = None
         """As ``gate``, for unproven replicas. Those may be changed, but nothing may depend on their content."""
+        self.rolled_back: set[int] = set()
+        """The objects with a rollback since the last clean epoch. Their shards may have been live only for that."""
 
     def _use(self, store: LocalStore) -> None:
         self.store = store

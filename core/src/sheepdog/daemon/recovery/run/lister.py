@@ -118,13 +118,16 @@ class Lister(Part):
             here, stored = set[ShardKey](), all_oids(own.groups)
             if self._state.ring.kept_zones and own.live_shards:  # a node may serve one shard, and need another
                 here = await self._executor.run(own.separate_shards)
-            wanted = await self.together(others.add(own), without=own.live)
+            unsure = bitmaps_of(self._shards.rolled_back)
+            live = {group: bits & ~unsure.get(group, 0) for group, bits in own.live.items()}
+            wanted = await self.together(others.add(own), without=live)
         elif epoch != self._state.epoch:
             return None
         else:
             here, mine = await self._executor.run(lambda: (set(self._shards.store.keys()), self._index.oids()))
             wanted = await self.together(others, mine, (key.oid for key in here))
             stored = chain(mine, (key.oid for key in here))
+        here.difference_update(ShardKey(oid, index) for oid in self._shards.rolled_back for index in range(32))
         todo = await self.lacking(wanted, here, unwanted, others.each)
         return todo, await self.overfull(wanted), await self.cramped(stored)
 

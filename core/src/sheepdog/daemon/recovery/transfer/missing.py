@@ -186,7 +186,7 @@ class Missing(Part):
             self.misplaced.discard(key)
             await self._writer.in_queue(key, partial(store.relocate, key))
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
-        if here:
+        if here and (key.oid not in self._shards.rolled_back or self._shared.takes(key)):
             return 0
         generation = self._shared.generation
         oid = key.oid
