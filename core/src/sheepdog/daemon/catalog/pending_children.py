@@ -95,11 +95,18 @@ class PendingChildren:
                 await self.complete(lock, vid, pending)
 
     async def _resolve_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
-        """Rolls the whole group back if an inode is missing, because none of it can have been completed then."""
+        """Rolls the whole group back if an inode is missing, because none of it can have been completed then.
+
+        An inode also seems to be missing while its hosts are away. But a volume becomes a snapshot only after all
+        children have their inodes, so nothing is removed unless each volume shows that it has not.
+        """
         for vid in group:
             try:
                 await read_pending(self._objects, vid)
             except ObjectNotFound:
+                for other in group:
+                    if (await read_pending(self._objects, self.known[other][1]))[0].is_snapshot:
+                        return
                 logger.warning(
                     "a group snapshot of %d volumes did not start on all of them, rolling it back", len(group)
                 )
