@@ -261,7 +261,7 @@ SUBCOMMANDS = {
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("main", "erasure", "options", "recovery", "disruptions")
+PUBLISHED = ("main", "erasure", "options", "disruptions")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
