@@ -201,6 +201,8 @@ async def test_shard_that_is_live_for_its_rollback_is_still_missing(monkeypatch)
         try:
             plane.recovery.membership_changed(plane.state.ring, False)
             await until(lambda: plane.recovery.status().total or not plane.recovery.status().unfinished, "the list")
+            with anyio.move_on_after(0.3):  # a recovery that does not wait for the rollback ends meanwhile
+                await until(lambda: not plane.recovery.status().unfinished, "the end")
         finally:
             go.set()
         await until(lambda: not (plane.recovery.status().unfinished or undo.is_half_way(oid)), "the recovery")

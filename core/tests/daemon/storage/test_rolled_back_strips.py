@@ -77,6 +77,7 @@ def test_failed_rollback_is_repeated(tmp_path, monkeypatch, make_store, whole, j
         sheep = Sheep(tmp_path, make_store, journal=journal)
 
     shards = SimpleNamespace(store=sheep.store, durable=True, run=lambda _, work, done: done(0, work()))
+    shards.rolled_back = set()
     ShardUndo(SimpleNamespace(observe=id), None, None, shards).decide(KEY.oid, PRIMARY | 1, True, lambda *_: None)
 
     assert (sheep.get(KEY), sheep.get(OTHER)) == (OLD, NEW)

@@ -185,6 +185,8 @@ class Missing(Part):
             # In the shard's queue, so that no write from before the change of disks still goes to the old place.
             self.misplaced.discard(key)
             await self._writer.in_queue(key, partial(store.relocate, key))
+        if key.oid in self._shards.rolled_back:  # until the rollback ends, the primary would find the shard live
+            await self._writer.in_queue(key, lambda: None)
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
         if here and (key.oid not in self._shards.rolled_back or self._shared.takes(key)):
             return 0
