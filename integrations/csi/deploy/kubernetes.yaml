@@ -107,7 +107,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: driver
-          image: "sheepdog:1.4.0-1"
+          image: "sheepdog:1.5.0-1"
           args:
             - sheepdog-csi
             - node
@@ -210,7 +210,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
-          image: "sheepdog:1.4.0-1"
+          image: "sheepdog:1.5.0-1"
           args:
             - sheepdog-csi
             - controller
