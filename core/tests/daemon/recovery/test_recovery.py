@@ -426,11 +426,8 @@ async def test_sources_tell_of_their_clients(make_store, monkeypatch):
         for number in (0, 1):  # after a client's write, a resync could push the object before it is fetched
             w.put(number, w.object_on(0, 1), random_bytes(1, OBJECT))
         source, target = w.sheep[1].recovery, w.sheep[2].recovery
-        for plane in w.sheep:
-            pace = recovery_pace.Pace(
-                plane.clock, partial(next, count(1)) if plane.recovery is source else int, 4, lambda: 64 << 20
-            )
-            plane.recovery.pace = plane.recovery.finder._pace = plane.recovery.missing._pace = pace
+        source.pace._requests = partial(next, count(1000, 1000))
+        target.pace._requests = lambda: target.pace.served  # none of a client
         await w.change(1, 2)
         await w.recovered()
         assert source.pace.busy_here()
