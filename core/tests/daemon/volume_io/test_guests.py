@@ -104,6 +104,27 @@ async def test_objects_are_repaired_before_the_last_attempt():
         assert await scene.outcome() is None and asked == [7, 7]
 
 
+@pytest.mark.parametrize("before", [[], [TransportError()]], ids=["at once", "after a passing error"])
+@pytest.mark.parametrize("lost", [None, 8])
+async def test_every_object_of_a_request_is_repaired(monkeypatch, before, lost):
+    """An error names only the first object that has failed. Each one is repaired once, and then counts as lost."""
+    monkeypatch.setattr(guests, "PAUSE_S_FIRST", 0)
+    errors, asked = {oid: StoreError() for oid in (7, 8, 9)}, []
+    for oid, error in errors.items():
+        error.objects = (oid,)
+
+    async def repair(oid):
+        asked.append(oid)
+        if oid != lost:
+            scene.errors[:] = [error for error in scene.errors if error is not errors[oid]]
+
+    async with scene_of([*before, *(error for error in errors.values() for _ in range(5))]) as scene:
+        scene.waits._repair = repair
+        scene.send()
+        assert await scene.outcome() is errors.get(lost)
+        assert asked == ([7, 8] if lost else [7, 8, 9])
+
+
 @pytest.mark.parametrize("error", [StoreFull(), VdiNotFound()])
 async def test_other_errors_do_not_wait(error):
     """No host that returns would help."""

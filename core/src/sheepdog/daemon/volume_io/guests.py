@@ -5,8 +5,8 @@ failed is repeated as a whole, from above all other layers. While it waits it ho
 other commands continue.
 
 It waits while a host or disk that may return could have its data (``cluster.absentees``), and is tried again whenever
-the cluster changes. It fails when it has failed twice under one view in which nothing is awaited. In between, its
-objects are repaired, because each shard may have a bad block in its range although no block is lost.
+the cluster changes. It fails when it has failed twice under one view in which nothing is awaited. Before that, each
+object on which it fails is repaired, because every shard may have a bad block in its range although no block is lost.
 """
 
 from __future__ import annotations
@@ -112,6 +112,7 @@ class Waits:
         :raises SheepdogError: the final error.
         """
         wait, pause_s, tried_view, began_s = _Wait(volume, is_wanted), 0.0, -1, 0.0
+        repaired: set[int] = set()  # under this view; an error names only one of the objects that have failed
         self._waiting[wait] = None
         if not self._is_watching:
             self._is_watching = True
@@ -123,14 +124,19 @@ class Waits:
                 is_fresh = view == tried_view and self._clock.monotonic() - began_s < PATIENCE_S
                 pause_s = min(4 * pause_s, PAUSE_S_MAX) if is_fresh else PAUSE_S_FIRST
                 await self._find_absentees(wait, error)
+                is_final = is_fresh and view == self._view
+                if not is_final:
+                    repaired.clear()
+                unrepaired = [oid for oid in error.objects if error.result == Result.EIO and oid not in repaired]
                 if wait.absentees or error.result in _PASSING or not self._state.serving:
                     with anyio.move_on_after(pause_s):
                         await wait.wake.wait()
-                elif is_fresh and view == self._view:
+                elif is_final and not unrepaired:
                     break
-                elif error.result == Result.EIO:
-                    for oid in error.objects:
+                else:
+                    for oid in unrepaired:
                         await self._have_repaired(oid)
+                    repaired.update(unrepaired)
                 if self._state.status in (ClusterStatus.SHUTDOWN, ClusterStatus.KILLED):
                     raise error_for(Result.SHUTDOWN)
                 if not is_wanted():
