@@ -581,7 +581,7 @@ def data_before_its_record(monkeypatch):
 
 
 def replay_without_intents(monkeypatch):
-    monkeypatch.setattr(replay, "_examine", lambda *_: None)
+    monkeypatch.setattr(replay, "_examine", lambda *_: False)
     return lose_power_in_overwrites
 
 
