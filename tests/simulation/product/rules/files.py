@@ -60,7 +60,7 @@ class Files:
             return
         self._checked[running.node] = progress.retired
         in_use = running.sheep.parts.identity.paths()  # all shards of another disk become stale when it returns
-        for disk in [disk for disk in running.disks if not disk._closed and disk.disk.path in in_use]:
+        for disk in [disk for disk in running.open_disks if disk.disk.path in in_use]:
             stored = running.stored.disk(disk.directory).refresh().layouts
             for name, layout in disk.pending.shards.items():
                 if layout and LIVE < name.epoch < progress.retired and name.epoch != progress.standby:

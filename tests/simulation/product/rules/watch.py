@@ -54,11 +54,16 @@ class Running:
     def shards(self):
         return self.sheep.gateway.shards
 
+    @property
+    def open_disks(self):
+        """Each attempt to open a full disk leaves an object that the store never uses."""
+        return [disk for disk in self.disks if getattr(disk, "_is_loaded", False) and not disk._closed]
+
     def live(self, key):
         """The live shard as the process has it, or None."""
         name = Name(*key)
-        for disk in self.disks:
-            if not disk._closed and name not in disk.lost:
+        for disk in self.open_disks:
+            if name not in disk.lost:
                 pending = disk.pending.shards
                 layout = (
                     pending[name] if name in pending else self.stored.disk(disk.directory).refresh().indexed.get(name)
