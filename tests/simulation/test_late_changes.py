@@ -16,6 +16,7 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
 from sheepdog.daemon.volume_io.map_writes import MapWrites
 from sheepdog.daemon.volume_io.object_requests import Write
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
@@ -106,6 +107,30 @@ def test_last_part_of_a_large_write(monkeypatch, delay):
         await second.write(DATA_PARTS_MAX * MiB, NEW)
 
         assert await dropped(outcome) and await second.read(DATA_PARTS_MAX * MiB) == NEW
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("kind", ["discard", "write"])
+def test_change_that_is_read_after_a_stall(monkeypatch, kind):
+    """It looks fresh, but lay in the socket while the node dropped out. The node rejoins sooner than it gets late."""
+
+    async def scenario(simulation):
+        first, second = await guests(simulation)
+        simulation.isolate(2)
+        await simulation.until(lambda: len(second.sheep.state.members) == 2, "the node drops out")
+        await second.write(0, NEW)
+        rejoined, sent = GatewayVolumes.rejoined, []
+
+        def after_the_request(volumes):
+            sent.append(give_up_discard(first, 0, MiB) if kind == "discard" else give_up(first, 0, OLD))
+            rejoined(volumes)
+
+        monkeypatch.setattr(GatewayVolumes, "rejoined", after_the_request)
+        simulation.heal()
+        await simulation.until(lambda: sent, "the node rejoins")
+
+        assert await all_read(simulation, 0) == {NEW}
 
     simulate(1, scenario)
 

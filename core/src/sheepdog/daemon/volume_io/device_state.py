@@ -62,6 +62,7 @@ class DeviceState:
         self.ended: Exception | None = None
         self.exact = 0  # 0 if the map is not exact; otherwise a number that differs each time it becomes exact
         self.generation = 0  # incremented whenever all cached state of the volume becomes invalid
+        self.rejoined_at = float("-inf")  # when this sheep last rejoined the cluster
         self.frozen = True
         self.owners: Owners = UNKNOWN
         self.size = 0

@@ -90,9 +90,11 @@ class Waiting:
         """Whether the next step may begin.
 
         A late change may continue only if its client is known to be waiting for it. Otherwise it could overwrite what
-        that client has since written through another sheep.
+        that client has since written through another sheep. One from before a rejoin is late too: it may have lain in
+        the socket for as long as this sheep was stalled.
         """
-        return self.device.now() - self.arrived < LATE_S or self.client.may_resume()
+        device = self.device
+        return self.arrived > max(device.now() - LATE_S, device.rejoined_at) or self.client.may_resume()
 
     def resume(self) -> None:
         """Starts after a wait."""

@@ -350,6 +350,7 @@ class GatewayVolumes(VolumeListener):
 
     def rejoined(self) -> None:
         for opened in list(self._opened.values()):
+            opened.device.rejoined_at = opened.device.now()
             opened.device.reloads.freeze()
 
     async def _refresh(self, device: BlockDevice) -> None:
