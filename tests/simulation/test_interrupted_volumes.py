@@ -89,6 +89,41 @@ def test_an_unfinished_clone_is_unreadable_while_its_base_is_cloned(monkeypatch)
     run(scenario, setup="init")
 
 
+@pytest.mark.parametrize("operation", ["snapshot", "rollback"])
+def test_the_inode_of_an_unfinished_child_is_lost(monkeypatch, operation):
+    """The nodes know its vid from their start. It must not hide the volume that it was to continue."""
+
+    async def scenario(simulation):
+        one = await family(simulation, 2)
+        await fill(simulation, "disk", range(2), b"b")
+        vid = (await one.get_volume("disk")).vid
+        take, roll_back = partial(one.take_snapshot, "disk", "t"), partial(one.roll_back, ("disk", "s"))
+        one = await outage_in(simulation, monkeypatch, take if operation == "snapshot" else roll_back)
+
+        await simulation.nodes[0].sheep.control.vdis.objects.remove(inode_oid(vid + 1))
+
+        await check(simulation, "disk", b"bb")
+        assert (await one.take_snapshot("disk", "u")).vid == vid
+        await check(simulation, "disk", b"bb")
+
+    run(scenario, setup="init")
+
+
+def test_a_finished_child_whose_inode_is_lost():
+    """Guests may have written to it, so the volume does not fall back to its snapshot."""
+
+    async def scenario(simulation):
+        one = await family(simulation, 2)
+        vid = (await one.get_volume("disk")).vid
+        await simulation.nodes[0].sheep.control.vdis.objects.remove(inode_oid(vid))
+
+        with pytest.raises(SheepdogError, match="cannot be read"):
+            await read(simulation, "disk", 0, BLOCK)
+        assert vid in simulation.nodes[0].sheep.state.vdis.in_use
+
+    run(scenario, setup="init")
+
+
 def test_a_mark_comes_back():
     """Without durable writes, a power loss can undo the clearing of the mark. The clone keeps what was written."""
 

@@ -218,7 +218,7 @@ class Control:
         self.vdis: Vdis = Vdis(
             state, self.membership, self.sequencer, self.barrier, data.objects, backend, peers, clock, spawn,
             self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones), self.settings,
-            self.jobs, tags,
+            self.jobs, tags, self.absentees,
         )  # fmt: skip
         attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)

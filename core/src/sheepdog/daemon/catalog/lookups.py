@@ -15,11 +15,13 @@ from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
 from sheepdog.daemon.catalog.succession import present_vid
 from sheepdog.daemon.catalog.unavailable_volumes import find_volume
 from sheepdog.daemon.catalog.vdi_child import PendingChild, read_pending
+from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError, VdiExists, VdiLocked
+from sheepdog.errors import ObjectNotFound, SheepdogError, VdiExists, VdiLocked
+from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
 from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
@@ -41,8 +43,15 @@ class Lookups:
     """The reading half of ``Vdis``."""
 
     def __init__(
-        self, state: SheepState, sequencer: Sequencer, objects: Objects, settings: Settings, half_done: PendingChildren
+        self,
+        state: SheepState,
+        sequencer: Sequencer,
+        objects: Objects,
+        settings: Settings,
+        half_done: PendingChildren,
+        absentees: Absentees,
     ) -> None:
+        self._absentees = absentees
         self.state = state
         self.sequencer = sequencer
         self.objects = objects
@@ -118,9 +127,24 @@ class Lookups:
                     self._finishing = False
         while True:
             try:
-                return await self._lookup(name, tag, snap_id, without)
+                result = await self._lookup(name, tag, snap_id, without)
+                if tag or snap_id or without or not await self._is_lost_unfinished(name, result):
+                    return result
+                await self.half_done.forget_lost(lock, result.vid)
             except HalfDone as half:
                 await self.half_done.complete(lock, half.vid, half.pending)
+
+    async def _is_lost_unfinished(self, name: bytes, result: LookupResult) -> bool:
+        """Whether the lookup has found a child whose inode is lost, while the volume before it is still writable.
+
+        No guest has used such a child, because that volume becomes a snapshot before the child is complete.
+        """
+        if not (isinstance(result.unreadable, ObjectNotFound) and self.state.thin):
+            return False
+        if not (result.header and result.header.parent_vdi_id) or await self._absentees.of([inode_oid(result.vid)]):
+            return False
+        before = await self._lookup(name, b"", 0, result.vid)
+        return before.outcome is LookupOutcome.FOUND and before.unreadable is None
 
     def _in_between(self) -> bool:
         """Whether an unfinished operation may be about to change what a name means."""

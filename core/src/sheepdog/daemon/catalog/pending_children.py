@@ -6,6 +6,7 @@ can split a group, because the marks in the inodes do not record it.
 
 After such a crash only its mark says that a child is unfinished. A lookup of its name meets that, and so does whatever
 changes the counts of its base (``complete_children``). Until then, the volume that it continues is writable.
+If the child's inode is lost meanwhile, the lookup rolls it back.
 """
 
 from __future__ import annotations
@@ -157,6 +158,13 @@ class PendingChildren:
         """Forgets the child, and makes the retiring volume writable unless its inode says that it is a snapshot."""
         writable = bool(retired) and not (await read_pending(self._objects, retired))[0].is_snapshot
         await lock.change(UNDONE, vid=vid, retired=retired if writable else 0)
+
+    async def forget_lost(self, lock: ClusterLock, vid: int) -> None:
+        """Forgets an unfinished child from before a crash of all sheep, whose inode has since been lost."""
+        logger.warning("the creation of vid=%x was interrupted and its inode is lost, rolling it back", vid)
+        if (known := self._state.vdis.get(vid)) is not None:
+            await lock.change(PREPARE, vid=vid, base=known.parent_vid, retired=0, state=messages.pack_state(known))
+            await self.undo(lock, vid, 0)
 
     async def roll_back(self, lock: ClusterLock, vid: int) -> None:
         """As ``undo``, for a child that may already have an inode to which nothing refers."""

@@ -24,6 +24,7 @@ from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
 from sheepdog.daemon.catalog.vdi_steps import ALTERED, CHANGED, SWITCH, VdiSteps
 from sheepdog.daemon.catalog.volume_users import Users
 from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
@@ -90,6 +91,7 @@ class Vdis(Lookups):
         settings: Settings,
         jobs: Runner,
         tags: PendingTags,
+        absentees: Absentees,
     ) -> None:
         """
         :param bind: records the plugin of a policy byte on every member, or raises.
@@ -100,7 +102,7 @@ class Vdis(Lookups):
         half_done = PendingChildren(
             state, membership, sequencer, barrier, objects, self.children, spawn, lambda vid: self.steps.retire(vid)
         )
-        super().__init__(state, sequencer, objects, settings, half_done)
+        super().__init__(state, sequencer, objects, settings, half_done, absentees)
         self.jobs = jobs
         self.barrier = barrier
         self.membership = membership
