@@ -1,5 +1,6 @@
 """Cleanup keeps a stale shard while the shard that replaces it is known to be damaged."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,11 +9,12 @@ import trio
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.errors import StoreDamaged
-from sheepdog.model.ids import data_oid, is_data
+from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog_store_packs.testing import packed_shards
 
 from .managing import MiB, api, write
 from .operations import run
+from .test_deletion import check, family, outage_in
 from .test_local_store import machines  # noqa: F401  a fixture
 
 OBJECTS = 8
@@ -144,5 +146,23 @@ def test_disk_that_awaits_its_repair(stores, purge, monkeypatch):
             assert key in stale({number: stores[number] for number in range(3)})
 
         await simulation.until(lambda: not stores[3].integrity.alarmed and not stale(stores), "the cleanup", 700)
+
+    run(scenario, setup="init")
+
+
+def test_the_inode_of_an_unfinished_snapshot_is_corrupt(monkeypatch, stores):
+    """It must not hide the volume that it was to continue."""
+
+    async def scenario(simulation):
+        one = await family(simulation, 2, "1")
+        vid = (await one.get_volume("disk")).vid
+        one = await outage_in(simulation, monkeypatch, partial(one.take_snapshot, "disk", "t"))
+
+        key = ShardKey(inode_oid(vid + 1), REPLICA)
+        await spoil(simulation, {host: store for host, store in stores.items() if store.exists(key)}, key)
+
+        await check(simulation, "disk", b"aa")
+        assert (await one.take_snapshot("disk", "u")).vid == vid
+        await check(simulation, "disk", b"aa")
 
     run(scenario, setup="init")

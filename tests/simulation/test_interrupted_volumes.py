@@ -14,11 +14,18 @@ from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 
-from .guests import BLOCK, MiB
+from .guests import BLOCK, Guest, MiB
 from .managing import api, on_cluster, read, write
 from .operations import run
 from .test_deletion import check, family, fill, outage_in
+
+OPERATIONS = {
+    "snapshot": lambda one: one.take_snapshot("disk", "t"),
+    "rollback": lambda one: one.roll_back(("disk", "s")),
+    "clone": lambda one: one.clone_snapshot(("disk", "s"), "clone"),
+}
 
 
 @pytest.mark.slow
@@ -204,5 +211,153 @@ def test_completion_is_retried(monkeypatch):
 
         assert len(attempts) == 2
         assert await read(simulation, "disk", 0, BLOCK, snapshot="t") == b"a" * BLOCK
+
+    run(scenario, setup="init")
+
+
+async def die_in(simulation, monkeypatch, operation, whose):
+    """Interrupts an operation on ``disk``, which has one copy, after its first write.
+
+    Its node dies, and so does the host of the inode of its ``child`` or ``base``. Returns that host.
+    """
+    reached, real, allowed = trio.Event(), ChildMaker._write, iter([True])
+
+    async def stall(*what):
+        if next(allowed, False):
+            return await real(*what)
+        reached.set()
+        await trio.sleep_forever()
+
+    await simulation.start(1, gateways=True)
+    await simulation.settled()
+    with monkeypatch.context() as patch:
+        patch.setattr(ChildMaker, "_write", stall)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(OPERATIONS[operation], api(simulation, 4))
+            await reached.wait()
+            ((child, (base, _)),) = simulation.nodes[0].sheep.state.vdis.half_done.items()
+            hosts = {"child": child, "base": base}
+            hosts = {key: min(simulation.copies_of(inode_oid(vid), 1)) for key, vid in hosts.items()}
+            assert hosts == {"child": 1, "base": 0}
+            await simulation.kill(hosts[whose])
+            await simulation.kill(4)
+            tasks.cancel_scope.cancel()
+    await trio.sleep(30)
+    return hosts[whose]
+
+
+async def beside_another_volume(simulation):
+    one = await family(simulation, 2, "1")
+    await one.create_volume("other", MiB)
+    await fill(simulation, "other", range(1), b"o")
+    await fill(simulation, "disk", range(2), b"b")
+
+
+@pytest.mark.parametrize("whose", ["child", "base"])
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_an_inode_of_an_unfinished_child_is_away(monkeypatch, operation, whose):
+    """Other volumes stay usable. This one is not taken for deleted, and is whole when the host returns."""
+
+    async def scenario(simulation):
+        await beside_another_volume(simulation)
+        host = await die_in(simulation, monkeypatch, operation, whose)
+        two = api(simulation, 2)
+
+        await two.take_snapshot("other", "s")
+        await check(simulation, "other", b"o")
+        if (operation, whose) != ("clone", "child"):
+            with pytest.raises(SheepdogError, match=rf"cannot be completed.*10\.0\.0\.{host + 1}"):
+                await two.get_volume("disk")
+
+        await simulation.restart(host)
+        await simulation.settled()
+        await check(simulation, "disk", b"aa" if operation == "rollback" else b"bb")
+        await check(simulation, "disk", b"aa", "s")
+        if operation == "clone":
+            await check(simulation, "clone", b"aa")
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("whose", ["child", "base"])
+def test_a_guest_waits_for_an_unfinished_child(monkeypatch, whose):
+    """Its write continues when the host returns."""
+
+    async def scenario(simulation):
+        await beside_another_volume(simulation)
+        sheep = simulation.nodes[2].sheep
+        guest = Guest(sheep, await sheep._guest_volumes(lambda: True).open("disk"))
+        host = await die_in(simulation, monkeypatch, "snapshot", whose)
+
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(guest.write, 0, b"c" * BLOCK)
+            await trio.sleep(120)
+            await simulation.restart(host)
+
+        await check(simulation, "disk", b"cb")
+        await check(simulation, "disk", b"bb", "t")
+
+    run(scenario, setup="init")
+
+
+def test_the_base_of_an_unfinished_child_is_lost(monkeypatch):
+    """The operator has removed its host, and can delete the volume as any that is lost."""
+
+    async def scenario(simulation):
+        await beside_another_volume(simulation)
+        host = await die_in(simulation, monkeypatch, "snapshot", "base")
+        two = api(simulation, 2)
+
+        await two.remove_host(simulation.nodes[host].host, lost=True, force=True)
+        await two.wait(await two.delete_volume("disk"))
+
+        assert not simulation.nodes[2].sheep.state.vdis.half_done
+        await check(simulation, "other", b"o")
+
+    run(scenario, setup="init")
+
+
+def test_the_base_of_a_blocked_child_gets_no_other(monkeypatch):
+    """A classic client names the base by its vid. Its clone would change the counts from under the unfinished one."""
+
+    async def fail(*_):
+        raise RequestError("the disks are full", result=Result.BASE_VDI_WRITE)
+
+    async def scenario(simulation):
+        one = await family(simulation, 2)
+        base = (await one.get_snapshot(("disk", "s"))).vid
+        vdis, real = simulation.nodes[0].sheep.control.vdis, ChildMaker._write
+        with monkeypatch.context() as patch:
+            patch.setattr(ChildMaker, "_write", lambda *what: (fail if what[2] == base else real)(*what))
+            with pytest.raises(SheepdogError):
+                await one.clone_snapshot(("disk", "s"), "clone")
+
+            await one.create_volume("other", MiB)
+            async with vdis.sequencer.exclusive() as lock:
+                await vdis.lookup(lock, b"second")
+                with pytest.raises(RequestError, match="the disks are full"):
+                    await vdis.half_done.complete_children(lock, base)
+
+        await check(simulation, "clone", b"aa")
+
+    run(scenario, setup="init")
+
+
+def test_the_inode_of_an_unfinished_child_is_away_after_an_outage(monkeypatch):
+    """Only a lost one is rolled back. This one is completed when its host returns."""
+
+    async def scenario(simulation):
+        one = await family(simulation, 2, "1")
+        vid = (await one.get_volume("disk")).vid + 1
+        await outage_in(simulation, monkeypatch, partial(one.take_snapshot, "disk", "t"))
+        (host,) = simulation.copies_of(inode_oid(vid), 1)
+        await simulation.kill(host)
+        await trio.sleep(30)
+
+        assert (await api(simulation, 2).get_volume("disk")).state == "unavailable"
+
+        await simulation.restart(host)
+        await simulation.settled()
+        await check(simulation, "disk", b"aa", "t")
 
     run(scenario, setup="init")

@@ -7,7 +7,8 @@ import pytest
 
 from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.catalog.vdi_child import HEAD_BYTES
-from sheepdog.errors import ObjectNotFound
+from sheepdog.errors import ObjectNotFound, RequestError
+from sheepdog.model.absentees import Absentee
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import InodeHeader
 
@@ -29,10 +30,11 @@ async def test_a_child_that_is_not_found(snap_ctime, removed):
         return InodeHeader(name=b"vm", vdi_id=VOLUME, snap_ctime=snap_ctime).pack().ljust(HEAD_BYTES, b"\0")
 
     objects, state = Mock(read=read, remove=AsyncMock()), Mock(vdis=Mock(half_done={}))
-    pending = PendingChildren(state, Mock(), Mock(), Mock(), objects, Mock(), Mock(), Mock())
+    absentees = Mock(of=AsyncMock(return_value=[Absentee("10.0.0.1:7000")]))
+    pending = PendingChildren(state, Mock(), Mock(), Mock(), objects, Mock(), absentees, Mock(), Mock())
     pending.prepared(CHILD, VOLUME, VOLUME, [CHILD])
 
-    with suppress(ObjectNotFound):
+    with suppress(RequestError):
         await pending.resolve(AsyncMock())
 
     assert [call.args[0] for call in objects.remove.await_args_list] == removed

@@ -7,8 +7,10 @@ are repeated under the lock, so a lookup never falls between the two halves of a
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
@@ -20,7 +22,7 @@ from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ObjectNotFound, SheepdogError, VdiExists, VdiLocked
+from sheepdog.errors import SheepdogError, VdiExists, VdiLocked
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
@@ -117,7 +119,7 @@ class Lookups:
 
         :param without: as if the volume of this number were deleted.
         """
-        await self.half_done.resolve(lock)
+        await self.half_done.resolve(lock, name)
         for subject, finish in self.finishers.items():
             if self.settings.of(subject) and not self._finishing:
                 self._finishing = True
@@ -128,18 +130,20 @@ class Lookups:
         while True:
             try:
                 result = await self._lookup(name, tag, snap_id, without)
-                if tag or snap_id or without or not await self._is_lost_unfinished(name, result):
+                found = self.state.vdis.get(result.vid)
+                if tag or snap_id or without or found is None or not await self._is_lost_unfinished(name, result):
                     return result
-                await self.half_done.forget_lost(lock, result.vid)
+                await self.half_done.forget_lost(lock, found)
             except HalfDone as half:
+                self.half_done.refuse_blocked(partial(operator.eq, half.vid))
                 await self.half_done.complete(lock, half.vid, half.pending)
 
     async def _is_lost_unfinished(self, name: bytes, result: LookupResult) -> bool:
-        """Whether the lookup has found a child whose inode is lost, while the volume before it is still writable.
+        """Whether the result is a child whose inode is lost or corrupt, while the volume before it is still writable.
 
         No guest has used such a child, because that volume becomes a snapshot before the child is complete.
         """
-        if not (isinstance(result.unreadable, ObjectNotFound) and self.state.thin):
+        if result.unreadable is None or not self.state.thin:
             return False
         if not (result.header and result.header.parent_vdi_id) or await self._absentees.of([inode_oid(result.vid)]):
             return False

@@ -2,7 +2,8 @@
 
 The next operation under the cluster-wide lock completes a child whose inode exists, and rolls back one that has none.
 If one inode of a group snapshot is missing, the whole group is rolled back. Only a crash of all sheep at that moment
-can split a group, because the marks in the inodes do not record it.
+can split a group, because the marks in the inodes do not record it. While an inode that is needed cannot be read, the
+child stays unfinished, and only the names of its own volumes cannot be looked up.
 
 After such a crash only its mark says that a child is unfinished. A lookup of its name meets that, and so does whatever
 changes the counts of its base (``complete_children``). Until then, the volume that it continues is writable.
@@ -12,7 +13,7 @@ If the child's inode is lost meanwhile, the lookup rolls it back.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ import anyio
 from sheepdog.daemon.catalog.deleted_inode import leave_header
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
@@ -30,9 +32,11 @@ from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects, Spawn
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ClusterUnavailable, ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.errors import ClusterError, ClusterUnavailable, ObjectNotFound, ProtocolError, RequestError, SheepdogError
+from sheepdog.model.absentees import absentees_text
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
+from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -59,12 +63,14 @@ class PendingChildren:
     _barrier: Barrier
     _objects: Objects
     _children: ChildMaker
+    _absentees: Absentees
     _spawn: Spawn
     _retire: Callable[[int], None]
 
     def __post_init__(self) -> None:
         self._groups: dict[int, tuple[int, ...]] = {}  # child -> all that are made together with it
         self._unmarked: set[int] = set()  # children from before this membership that were found complete
+        self._blocked: dict[int, SheepdogError] = {}  # children that the last ``resolve`` has left unfinished
         self._membership.extra("half_done", self._export, self._restore)
         self._membership.extra(
             "groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups
@@ -79,21 +85,73 @@ class PendingChildren:
 
     # ---- under the lock
 
-    async def resolve(self, lock: ClusterLock) -> None:
-        """Resolves all unfinished children. The caller holds the cluster-wide lock."""
+    async def resolve(self, lock: ClusterLock, name: bytes | None = None) -> None:
+        """Resolves the unfinished children, as far as their inodes allow. The caller holds the cluster-wide lock.
+
+        :param name: the only name that matters to the caller.
+        :raises SheepdogError: a child that has this name, or whose base has it, stays unfinished.
+        """
+        self._blocked = {}
         for group in sorted(set(self._groups.values())):
-            await self._resolve_group(lock, [vid for vid in group if vid in self.known])
-        for vid, (base, retired) in sorted(self.known.items()):
-            try:
-                _, pending = await read_pending(self._objects, vid)
-            except ObjectNotFound:
-                logger.warning("vid=%x was prepared but never created, rolling it back", vid)
-                await self.undo(lock, vid, retired)
-                continue
-            if pending is None:
-                await lock.change(CREATED, vid=vid, base=base, retired=retired)
-            else:
-                await self.complete(lock, vid, pending)
+            vids = [vid for vid in group if vid in self.known]
+            await self._attempt(vids, self._resolve_group(lock, vids))
+        for vid in sorted(self.known.keys() - self._blocked.keys()):
+            await self._attempt([vid], self._resolve_child(lock, vid))
+        self.refuse_blocked(lambda vid: name is None or ((one := self._state.vdis.get(vid)) and one.name) == name)
+
+    def refuse_blocked(self, matters: Callable[[int], bool]) -> None:
+        """Raises the error that kept ``resolve`` from finishing a child, if that or a volume it depends on matters."""
+        for vid, error in self._blocked.items():
+            if vid in self.known and any(map(matters, self._involved(vid))):
+                raise error
+
+    def _involved(self, vid: int) -> set[int]:
+        return {vid, *self.known.get(vid, ())} - {0}
+
+    async def _attempt(self, vids: Sequence[int], step: Awaitable[None]) -> None:
+        """A child that cannot be resolved blocks only its own volumes. Their guests wait if hosts are away."""
+        try:
+            await step
+        except ClusterError:
+            raise
+        except SheepdogError as error:
+            if absent := await self._absentees.of([inode_oid(one) for vid in vids for one in self._involved(vid)]):
+                text = f"an interrupted snapshot, clone or rollback cannot be completed: {error}"
+                error = RequestError(f"{text}; {absentees_text(absent)}", result=Result.VDI_READ)
+                error.absent = absentees_text(absent)
+            self._blocked.update(dict.fromkeys(vids, error))
+
+    async def _resolve_child(self, lock: ClusterLock, vid: int) -> None:
+        base, retired = self.known[vid]
+        try:
+            _, pending = await read_pending(self._objects, vid)
+        except ObjectNotFound:
+            # A volume becomes a snapshot only after its child has an inode.
+            if await self._is_snapshot(retired) and await self._absentees.of([inode_oid(vid)]):
+                raise
+            logger.warning("vid=%x was prepared but never created, rolling it back", vid)
+            return await self.undo(lock, vid, retired)
+        if pending is None:
+            await lock.change(CREATED, vid=vid, base=base, retired=retired)
+        elif await self._is_lost(base) or await self._is_lost(retired):
+            logger.warning("the creation of vid=%x was interrupted and its base is lost, rolling it back", vid)
+            await self.undo(lock, vid, retired)
+        else:
+            await self.complete(lock, vid, pending)
+
+    async def _is_lost(self, vid: int) -> bool:
+        """Whether the inode is missing, and no host or disk can return with it. A classic cluster cannot tell."""
+        if not (vid and self._state.thin):
+            return False
+        try:
+            await read_pending(self._objects, vid)
+        except ObjectNotFound:
+            return not await self._absentees.of([inode_oid(vid)])
+        return False
+
+    async def _is_snapshot(self, vid: int) -> bool:
+        """Whether the inode says so. One that is lost does not."""
+        return bool(vid) and not await self._is_lost(vid) and (await read_pending(self._objects, vid))[0].is_snapshot
 
     async def _resolve_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
         """Rolls the whole group back if an inode is missing, because none of it can have been completed then.
@@ -106,7 +164,7 @@ class PendingChildren:
                 await read_pending(self._objects, vid)
             except ObjectNotFound:
                 for other in group:
-                    if (await read_pending(self._objects, self.known[other][1]))[0].is_snapshot:
+                    if await self._is_snapshot(self.known[other][1]):
                         return
                 logger.warning(
                     "a group snapshot of %d volumes did not start on all of them, rolling it back", len(group)
@@ -135,6 +193,7 @@ class PendingChildren:
 
     async def complete_children(self, lock: ClusterLock, base: int) -> bool:
         """Completes the children of ``base``, so that its counts may change. False if a child's inode is unreadable."""
+        self.refuse_blocked(lambda vid: vid == base)
         vdis = self._state.vdis
         marks: dict[int, PendingChild | None] = {}
 
@@ -156,15 +215,14 @@ class PendingChildren:
 
     async def undo(self, lock: ClusterLock, vid: int, retired: int) -> None:
         """Forgets the child, and makes the retiring volume writable unless its inode says that it is a snapshot."""
-        writable = bool(retired) and not (await read_pending(self._objects, retired))[0].is_snapshot
-        await lock.change(UNDONE, vid=vid, retired=retired if writable else 0)
+        await lock.change(UNDONE, vid=vid, retired=0 if await self._is_snapshot(retired) else retired)
 
-    async def forget_lost(self, lock: ClusterLock, vid: int) -> None:
-        """Forgets an unfinished child from before a crash of all sheep, whose inode has since been lost."""
-        logger.warning("the creation of vid=%x was interrupted and its inode is lost, rolling it back", vid)
-        if (known := self._state.vdis.get(vid)) is not None:
-            await lock.change(PREPARE, vid=vid, base=known.parent_vid, retired=0, state=messages.pack_state(known))
-            await self.undo(lock, vid, 0)
+    async def forget_lost(self, lock: ClusterLock, child: VdiState) -> None:
+        """Forgets an unfinished child from before a crash of all sheep, whose inode is lost or corrupt by now."""
+        logger.warning("the creation of vid=%x was interrupted and its inode is lost, rolling it back", child.vid)
+        # Members undo only a child that they track.
+        await lock.change(PREPARE, vid=child.vid, base=child.parent_vid, retired=0, state=messages.pack_state(child))
+        await self.roll_back(lock, child.vid)
 
     async def roll_back(self, lock: ClusterLock, vid: int) -> None:
         """As ``undo``, for a child that may already have an inode to which nothing refers."""
@@ -177,6 +235,7 @@ class PendingChildren:
     def prepared(self, vid: int, base: int, retired: int, group: Sequence[int]) -> None:
         """PREPARE was delivered. ``group``: what is made together with it."""
         self.known[vid] = (base, retired)
+        self._blocked.pop(vid, None)
         if group:
             self._groups[vid] = tuple(group)
 

@@ -100,7 +100,7 @@ class Vdis(Lookups):
         """
         self.children = ChildMaker(state, objects, clock)
         half_done = PendingChildren(
-            state, membership, sequencer, barrier, objects, self.children, spawn, lambda vid: self.steps.retire(vid)
+            state, membership, sequencer, barrier, objects, self.children, absentees, spawn, self._retire
         )
         super().__init__(state, sequencer, objects, settings, half_done, absentees)
         self.jobs = jobs
@@ -224,6 +224,9 @@ class Vdis(Lookups):
 
     def _new_unit(self, header: InodeHeader) -> int:
         return self._with_unit(CopyPolicy(header.nr_copies, header.copy_policy)).unit_shift
+
+    def _retire(self, vid: int) -> None:
+        self.steps.retire(vid)
 
     async def _new_child(
         self,

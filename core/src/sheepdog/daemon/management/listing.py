@@ -99,7 +99,7 @@ class Listing:
         limit = min(command.limit or 1, ROWS_MAX)
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sequencer.exclusive() as lock:
-                await self._vdis.half_done.resolve(lock)
+                await self._vdis.half_done.resolve(lock, command.name or None)
                 chosen = self._matching(command, limit + 1)
         else:
             chosen = self._matching(command, limit + 1)
