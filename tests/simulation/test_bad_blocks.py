@@ -1,12 +1,14 @@
 """A bad block costs that block or its stripe, and only while no host has it. The nodes have real stores."""
 
 import random
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.scrub.scrub import REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
@@ -136,6 +138,43 @@ def test_another_bad_block_on_each_host(on_disk, hosts, redundancy):
         assert await disk.health() == "healthy"
 
     on_disk(scenario, hosts, redundancy)
+
+
+async def ask_primary(simulation, disk, how):
+    """Has the replicas compared, as after an interrupted write, by the scrub or by ``dog vdi check``."""
+    sheep = simulation.nodes[disk.hosts[0]].sheep
+    if how == "resync":
+        assert not await result_of(sheep.batcher, partial(sheep.gateway.primary.resync_here, disk.oid))
+    elif how == "scrub":
+        assert not (await sheep.scrubber._repairs.compare(disk.oid)).undecided
+    else:
+        for host in disk.hosts:
+            await simulation.nodes[host].sheep.scrubber._repairs.repair(disk.oid)
+
+
+@pytest.mark.parametrize("how", ["resync", "scrub", "check"])
+@pytest.mark.parametrize("doubt", ["no checksums", "torn log"])
+@pytest.mark.parametrize("doubted", [0, 1])
+def test_a_doubtful_replica_and_a_corrupt_one(on_disk, doubted, doubt, how):
+    """The doubtful one is wrong in a block that the corrupt one verifies. Each block comes from where it is right."""
+
+    async def scenario(simulation, disk):
+        host = disk.hosts[doubted]
+        disk.spoil(disk.hosts[1 - doubted])
+        if doubt == "torn log":
+            disk.stores[host].write(ShardKey(disk.oid, REPLICA), b"o" * BLOCK, offset_bytes=0, durable=True)
+            simulation.nodes[host].sheep.recovery.resyncer._unproven.doubt_all(True)
+        else:
+            disk.spoil(host, 0)
+            disk.stores[host].engine._disks.open[0].checkpoint()
+            disk.shard(host).forget_checksums()
+
+        await ask_primary(simulation, disk, how)
+
+        assert [disk.shard(one).read_bytes(BLOCKS * BLOCK) for one in disk.hosts] == [b"".join(disk.blocks)] * 2
+        assert not any(disk.bad_blocks())
+
+    on_disk(scenario, 2, "2")
 
 
 @pytest.mark.parametrize(("hosts", "redundancy"), [(2, "1"), (3, "2"), (4, "2:1")])

@@ -28,10 +28,14 @@ class Verdict(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """A node's report on its shard. The digest is of the stored bytes, even if they are corrupt."""
+    """A node's report on its shard. The digest is of the stored bytes, even if they are corrupt.
+
+    :param is_unproven: the node may lack a write, whatever its checksums say (``recovery.unproven``).
+    """
 
     verdict: Verdict
     digest: bytes = bytes(20)
+    is_unproven: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +82,14 @@ def best_of(inspections: Mapping[T, Inspection], *, by_majority: bool = False) -
     if count * 2 > votes.total():
         return best
     return next(iter(right)) if len(right) == 1 else None
+
+
+def corrupt_knows_more(inspections: Iterable[Inspection]) -> bool:
+    """Whether the good blocks of a corrupt replica are more certain than any replica that is whole."""
+    verdicts = {
+        Verdict.UNKNOWN if one.is_unproven and one.verdict is Verdict.RIGHT else one.verdict for one in inspections
+    }
+    return verdicts - {Verdict.MISSING} == {Verdict.CORRUPT, Verdict.UNKNOWN}
 
 
 def judge_shards(

@@ -26,7 +26,7 @@ from sheepdog.wire.extensions import INSPECT
 from sheepdog.wire.header import Request, Response
 
 PART_BYTES = 1 << 20
-_INSPECTION = Struct("<B20s")
+_INSPECTION = Struct("<B20s?")
 
 
 @dataclass(eq=False, repr=False)
@@ -56,8 +56,8 @@ class Inspector:
             response = await self._peers.call(node, self.request(key, placement))
             if response.result:
                 raise RequestError(f"oid={oid:016x} cannot be compared on {node.text}", result=response.result)
-            verdict, digest = _INSPECTION.unpack_from(response.variant)
-            found[node] = Inspection(Verdict(verdict), digest)
+            verdict, digest, is_unproven = _INSPECTION.unpack_from(response.variant)
+            found[node] = Inspection(Verdict(verdict), digest, is_unproven)
         return found
 
     def request(self, key: ShardKey, placement: Placement, body: bytes = b"") -> Request:
@@ -74,7 +74,8 @@ class Inspector:
         require_checked(self._shards, key)
         try:
             verdict = await self._verify(self._shards, key)
-            return Inspection(verdict, await self._executor.run(partial(store.stored_digest, key)))
+            digest = await self._executor.run(partial(store.stored_digest, key))
+            return Inspection(verdict, digest, self._shards.withholds is not None)
         except ObjectNotFound:
             return Inspection(Verdict.MISSING)
         except StoreDeviceError as error:
@@ -99,4 +100,4 @@ class Inspector:
     async def respond(self, key: ShardKey) -> Response:
         """The response to another node's INSPECT of the local shard."""
         inspection = await self.inspect(key)
-        return Response(variant=_INSPECTION.pack(inspection.verdict, inspection.digest))
+        return Response(variant=_INSPECTION.pack(inspection.verdict, inspection.digest, inspection.is_unproven))

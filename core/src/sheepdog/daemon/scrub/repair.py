@@ -17,6 +17,7 @@ import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import TypeAlias
 
 import anyio
 
@@ -47,6 +48,8 @@ from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
+
+Inspections: TypeAlias = Mapping[NodeId, Inspection]
 
 
 @dataclass(eq=False, repr=False)
@@ -103,14 +106,14 @@ class Repairs:
             raise InvalidParameters(f"oid={oid:016x} is erasure coded: its shards are rebuilt, not copied")
         target = placement.replica_nodes[at]
         async with self._alone(oid, placement):
-            inspections = await self._inspector.inspect_all(oid, placement)
+            first, inspections = await self._merged(oid, placement)
             if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
                 return Response(Result.NO_OBJ)
             best = best_of(inspections, by_majority=True)
             if best is None:
                 raise RequestError(f"no majority among the replicas of oid={oid:016x}", result=Result.EIO)
             if inspections[target].digest == best and inspections[target].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
-                return Response(variant=bytes([REPAIR_NEEDLESS]))
+                return Response(variant=bytes([REPAIR_NEEDLESS])) if first[target].digest == best else Response()
             await self._copy_best(oid, placement, inspections, best, target)
         return Response()
 
@@ -140,12 +143,12 @@ class Repairs:
     async def _compare(self, oid: int, placement: Placement) -> Outcome:
         if not placement.identical:
             return await self._compare_shards(oid, placement)
-        inspections = await self._inspector.inspect_all(oid, placement)
+        inspections: Inspections = await self._inspector.inspect_all(oid, placement)
         if _agree(inspections):
             await self._accept_all(oid, placement, inspections, next(iter(inspections.values())).digest)
             return Outcome()
         async with self._alone(oid, placement):
-            inspections = await self._inspector.inspect_all(oid, placement)
+            first, inspections = await self._merged(oid, placement)
             best = best_of(inspections)
             if best is None:
                 if all(inspection.verdict is Verdict.MISSING for inspection in inspections.values()):
@@ -165,11 +168,17 @@ class Repairs:
                 await self._copy_best(oid, placement, inspections, best, node)
             await self._accept_all(oid, placement, inspections, best)
             self._primary.divergent.resynced(oid)
-        return Outcome(len(damaged_at), len(damaged_at), False)
+        count = len({*damaged_at, *(node for node, one in first.items() if one.digest != best)})
+        return Outcome(count, count, False)
 
-    async def _repair_by_block(
-        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection]
-    ) -> Outcome | None:
+    async def _merged(self, oid: int, placement: Placement) -> tuple[Inspections, Inspections]:
+        """The replicas before and after ``Resyncer.merge_replicas``."""
+        resyncer, first = self._recovery.resyncer, await self._inspector.inspect_all(oid, placement)
+        assert resyncer is not None, "a primary stores objects"
+        is_changed = await resyncer.merge_replicas(oid, placement, first)
+        return first, await self._inspector.inspect_all(oid, placement) if is_changed else first
+
+    async def _repair_by_block(self, oid: int, placement: Placement, inspections: Inspections) -> Outcome | None:
         """``None`` unless corrupt shards are why the others do not suffice, and their blocks can be used."""
         resyncer, verdicts = self._recovery.resyncer, [one.verdict for one in inspections.values()]
         assert resyncer is not None, "a primary stores objects"
@@ -180,16 +189,14 @@ class Repairs:
         self._primary.divergent.resynced(oid)
         return Outcome(repair.damaged, repair.damaged - repair.incomplete, bool(repair.incomplete))
 
-    async def _accept_all(
-        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection], digest: bytes
-    ) -> None:
+    async def _accept_all(self, oid: int, placement: Placement, inspections: Inspections, digest: bytes) -> None:
         """Has the right replicas compute new checksums, where theirs are missing or wrong."""
         for node, inspection in inspections.items():
             if inspection.verdict in (Verdict.UNKNOWN, Verdict.CORRUPT) and inspection.digest == digest:
                 await self._accept(node, ShardKey(oid, REPLICA), placement, digest)
 
     async def _copy_best(
-        self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection], best: bytes, target: NodeId
+        self, oid: int, placement: Placement, inspections: Inspections, best: bytes, target: NodeId
     ) -> None:
         sources = [
             node for node, inspection in inspections.items()
@@ -327,7 +334,7 @@ class Repairs:
                     finish(0)
 
 
-def _agree(inspections: Mapping[NodeId, Inspection]) -> bool:
+def _agree(inspections: Inspections) -> bool:
     """Whether all replicas exist and are equal, and none is known to be wrong."""
     return len({inspection.digest for inspection in inspections.values()}) == 1 and all(
         inspection.verdict in (Verdict.RIGHT, Verdict.UNKNOWN) for inspection in inspections.values()

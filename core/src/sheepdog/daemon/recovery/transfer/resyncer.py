@@ -23,7 +23,7 @@ from typing import TypeAlias, TypeVar
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.missing import part_of
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of
+from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of, corrupt_knows_more
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import Part
@@ -132,7 +132,11 @@ class Resyncer(Part):
 
     # ---- replicas
 
-    async def _resync_replicas(self, oid: int, placement: Placement) -> int:
+    async def merge_replicas(self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection]) -> bool:
+        """Spreads the good blocks of a corrupt replica before a doubtful one replaces it. Returns whether it did."""
+        return corrupt_knows_more(inspections.values()) and await self.repair_by_block(oid, placement) is not None
+
+    async def _resync_replicas(self, oid: int, placement: Placement, *, may_merge: bool = True) -> int:
         key = ShardKey(oid, REPLICA)
         store = self._shards.store
         require_checked(self._shards, key)
@@ -166,11 +170,16 @@ class Resyncer(Part):
         try:
             try:
                 others = await self._executor.run(compare)
-                better = await self._better(oid, placement) if others else ()
+                is_open = others and oid not in self._shared.divergent.refused
+                inspections = await self._inspect_all(oid, placement) if is_open else {}
+                better = self._better(oid, placement, inspections) if is_open else ()
             except ShardCorrupt as error:
                 self._shards.corrupt(error)
+                inspections = await self._inspect_all(oid, placement) if self._state.thin else {}
                 agree = len(set(digests.values())) == 1
                 better = placement.others if agree else await self._closest_first(key, placement)
+            if may_merge and await self.merge_replicas(oid, placement, inspections):
+                return await self._resync_replicas(oid, placement, may_merge=False)
             if better:
                 replaced = await self._replace_own(key, placement, better)
                 if replaced is None:
@@ -190,7 +199,7 @@ class Resyncer(Part):
         push = partial(self.push_copy, key=key, content=content, placement=placement, reserved=reserved)
         return _first_error(await each({node: partial(push, node) for node in others}))
 
-    async def _better(self, oid: int, placement: Placement) -> tuple[NodeId, ...]:
+    def _better(self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection]) -> tuple[NodeId, ...]:
         """The nodes with a more trustworthy replica than ours, if ours has no checksums or is ``unproven``.
 
         Each replica has all acknowledged writes, but ours may also have been damaged on its disk. A replica with
@@ -198,9 +207,6 @@ class Resyncer(Part):
         an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
         refused a write for lack of space, because clients have been reading ours since.
         """
-        if oid in self._shared.divergent.refused:
-            return ()
-        inspections = await self._inspect_all(oid, placement)
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
         if oid in self._unproven:
             unverified = (node for node, inspection in inspections.items() if inspection.verdict is Verdict.UNKNOWN)

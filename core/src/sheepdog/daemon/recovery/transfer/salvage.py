@@ -101,6 +101,8 @@ class Salvage(Part):
             )
             present = [_shard(index, answers[at]) for at, index in enumerate(order)]
             sources = [one for one in present if one is not None]
+            if placement.identical and oid in self._unproven:
+                sources.reverse()  # ours, which may lack a write, counts last
             if len(sources) < placement.scheme.shards_to_read:
                 skip_own = present[nodes.index(self._state.me.id)] is None
                 sources = await self._search(oid, placement, skip_own=skip_own)
@@ -164,9 +166,9 @@ class Salvage(Part):
     ) -> list[Shard]:
         """The best content for each target, which is a shard index and what its node has now.
 
-        :param sources: current shards, enough to read the object. Verified ones count first, and then the first ones.
+        :param sources: current shards, enough to read the object. Verified ones count first, and then intact ones.
         """
-        scheme, ranked = placement.scheme, sorted(sources, key=lambda one: not one.verified)
+        scheme, ranked = placement.scheme, sorted(sources, key=lambda one: 0 if one.verified else 1 + bool(one.bad))
         base = ranked[: scheme.shards_to_read]
         rows = {block: _row(block, ranked) for block in sorted({block for one in base for block in one.bad})}
         open_rows = [block for block, (intact, _) in rows.items() if len(intact) < len(base)]
