@@ -162,6 +162,32 @@ def test_one_of_two_disks(three: Hosts) -> None:
     assert str(disk.place) in hosts.must(1, "dog", "node", "md", "info")
 
 
+def test_a_disk_that_the_store_cannot_open(three: Hosts) -> None:
+    """Its label is intact. The node waits for it as for a missing one, and then continues with the other."""
+    hosts, (_, disk), volume = three, three.disks[1], Volume(three)
+    packs, hidden = disk.place / "packs", disk.place / "hidden"
+
+    def start_without_packs() -> None:
+        hosts.stop(1, number=signal.SIGTERM)
+        packs.rename(hidden)
+        packs.symlink_to(packs)
+        hosts.start(1)
+
+    start_without_packs()
+    hosts.wait_health(LACKS, asked=0)
+    packs.unlink()
+    hidden.rename(packs)
+    volume.check(1)
+    assert str(disk.place) in hosts.must(1, "dog", "node", "md", "info")
+
+    set_seconds(hosts, 1, "recovery-delay", 1)
+    before = len(log_of(hosts, 1))
+    start_without_packs()
+    wait_for(lambda: "its disks again" in log_of(hosts, 1)[before:], "the other disk")
+    with volume.guest(1) as guest:
+        assert volume.is_intact(guest)
+
+
 def test_a_late_disk_of_a_node_that_may_lack_writes(three: Hosts) -> None:
     """No epoch vouches for the shards of that disk. The node still uses it again by itself, and fills it."""
     hosts, (_, disk), volume = three, three.disks[1], Volume(three)

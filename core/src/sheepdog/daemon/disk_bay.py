@@ -33,12 +33,27 @@ from sheepdog.daemon.storage.journal_files import SMALL_WRITES, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, is_base
-from sheepdog.errors import StoreError
+from sheepdog.errors import SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.node import NodeId
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.toolkit.filestore.disk import LABEL_FILE, Disk, Layout, inside
 
 ANSWER_S = 1.0  # for a check; a slower disk is asked again
+
+
+class DisksUnusable(StoreError):
+    """The store cannot open some disks that have their labels."""
+
+    def __init__(self, paths: Collection[str]) -> None:
+        super().__init__(f"the store cannot open {', '.join(paths)}")
+        self.paths = paths
+
+
+def blamed(error: SheepdogError, paths: Collection[str]) -> dict[str, str]:
+    """Those of the disks that may have caused this error of ``DiskBay.open``, each with its text."""
+    if isinstance(error, StoreDeviceError) and error.path is not None and error.path in paths:
+        return {error.path: str(error)}
+    return dict.fromkeys(error.paths if isinstance(error, DisksUnusable) else paths, str(error))
 
 
 class _Bare(Layout):
@@ -104,6 +119,11 @@ class DiskBay:
         def open_plugin(name: str, options: StoreOptions) -> ObjectStore:
             with _same_disks(surveyed):
                 engines.append(plugins.make_object_store(name, options))
+            if self.identity.outlives_disks:  # a replay without a disk would drop the writes that it lacks
+                used = {os.path.realpath(path) for path in engines[-1].weights()}
+                known = (path for path, disk in surveyed.items() if disk.generation)
+                if dropped := [path for path in known if os.path.realpath(path) not in used]:
+                    raise DisksUnusable(dropped)
             return engines[-1]
 
         try:

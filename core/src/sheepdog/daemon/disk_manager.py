@@ -27,7 +27,7 @@ from sheepdog.daemon.cluster.coverage import find_gap, redundancies
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.cluster.host_reports import HostReports
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.disk_bay import DiskBay
+from sheepdog.daemon.disk_bay import DiskBay, blamed
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.objects.data_path import DataPath
@@ -344,7 +344,7 @@ class DiskManager:
                 self._is_ready = True
                 self._membership.rejoin()
         except SheepdogError as error:
-            self._hold(dict.fromkeys(found.paths, str(error)))
+            self._hold(blamed(error, found.paths))
             self._detach()
             raise
         finally:

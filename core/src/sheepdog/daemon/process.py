@@ -28,7 +28,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
-from sheepdog.daemon.disk_bay import DiskBay
+from sheepdog.daemon.disk_bay import DiskBay, blamed
 from sheepdog.daemon.lost_writes import report_losses
 from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.runtime.awaiting import SharedQuery
@@ -250,7 +250,7 @@ def _open_store(bay: DiskBay, found: Survey, notes: FileNotes) -> LocalStore:
         if not identity.outlives_disks:
             raise
         logger.error("%s", error)
-        found.awaited, identity.away = dict.fromkeys(found.paths, str(error)), True
+        found.awaited, identity.away = blamed(error, found.paths), True
     if bay.stores is None:
         logger.warning("the node runs without its disks, as a gateway and voter")
         return LocalStore(AbsentStore())

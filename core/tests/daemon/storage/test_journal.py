@@ -406,6 +406,25 @@ def test_disk_fails_during_the_replay(tmp_path):
     machine.journal.finish()
 
 
+def test_one_of_two_disks_fails_during_the_replay(tmp_path):
+    """A node that will use the disk again must keep the journal. Another one continues without those writes."""
+    machine = Machine(tmp_path, size=MiB)
+    put(machine.store, KEY, b"a" * 1000, durable=True)
+    machine.journal.close(remove=False)
+    machine.medium.lose_power()
+    store = MemoryStore(StoreOptions(("/d", "/e")), machine.medium)
+
+    def fail():
+        machine.medium.fail_flush("/d")
+        machine.medium.fail_flush("/e")
+
+    fail()
+    with pytest.raises(StoreDeviceError):
+        replay(machine.directory, store, block_size_shift=22, needs_all_disks=True)
+    fail()
+    replay(machine.directory, store, block_size_shift=22)
+
+
 def test_journal_and_disk_fail_together(tmp_path):
     """A journal that cannot be written is given up only after the disk has flushed everything.
 

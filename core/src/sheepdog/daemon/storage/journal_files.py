@@ -266,6 +266,7 @@ def replay(
     left: Left | None = None,
     ends: LogEnds | None = None,
     sparse: bool = False,
+    needs_all_disks: bool = False,
 ) -> int:
     """Applies the journal in ``directory`` durably to the store, and returns the number of applied entries.
 
@@ -275,14 +276,16 @@ def replay(
     :param block_size_shift: for volumes whose inode names none. The original does not log the size of a new object.
     :param left: receives the state that the next journal needs.
     :param sparse: all shards are created sparse, as in a thin cluster.
+    :param needs_all_disks: a disk that fails may be used again, so its entries must not be skipped.
     :raises ConfigError: the journal cannot be read, or the disks have no space for it.
+    :raises StoreError: one of several disks has failed, and all are needed.
     :raises LogDamaged: as ``read_entries``.
     """
     entries = read_entries(directory, name, ends, left)
     if not entries:
         return 0
     try:
-        return _replay_entries(entries, _Replay(store, block_size_shift, sparse), left)
+        return _replay_entries(entries, _Replay(store, block_size_shift, sparse, needs_all_disks), left)
     except (struct.error, InvalidParameters, ProtocolError) as error:
         raise ConfigError(f"the journal in {directory} has an invalid entry ({error}). {_DISCARD}") from error
 
@@ -380,8 +383,9 @@ _REPLAYED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, 
 class _Replay:
     """Applies entries to a store."""
 
-    def __init__(self, store: ObjectStore, block_size_shift: int, sparse: bool) -> None:
+    def __init__(self, store: ObjectStore, block_size_shift: int, sparse: bool, needs_all_disks: bool) -> None:
         self._store = store
+        self._needs_all_disks = needs_all_disks
         self._shift = block_size_shift
         self._ec_indexes: dict[int, int] = {}
         self._missing = 0
@@ -430,7 +434,7 @@ class _Replay:
                     f"no space to replay the journal ({error}); free some, or start with -j ...,skip to discard it"
                 ) from error
             except StoreDeviceError as error:
-                self._refuse_if_last(error)
+                self._refuse_if_needed(error)
                 logger.error("journal: %s", error)
                 continue
             touched[key] = None
@@ -445,15 +449,19 @@ class _Replay:
         except StoreDamaged:
             raise
         except StoreError as error:
+            if self._needs_all_disks and isinstance(error, StoreDeviceError):
+                raise
             logger.error("journal: %s", error)
             return []
 
-    def _refuse_if_last(self, error: StoreError) -> None:
-        """:raises ConfigError: the failing disk is the only one, and only the journal has the writes."""
+    def _refuse_if_needed(self, error: StoreError) -> None:
+        """Raises if the node cannot do without the failing disk, for which only the journal has the writes."""
         if len(self._store.weights()) == 1:
             raise ConfigError(
                 f"cannot replay the journal: {error}\ncheck the file system of the disk and start again. {_DISCARD}"
             ) from error
+        if self._needs_all_disks:
+            raise error
 
     def _flush(self, keys: list[ShardKey]) -> None:
         try:
@@ -461,7 +469,7 @@ class _Replay:
         except StoreDamaged:
             raise
         except StoreError as error:
-            self._refuse_if_last(error)
+            self._refuse_if_needed(error)
             logger.error("journal: %s", error)
             for key in keys:  # flushes at least the shards on the other disks
                 with suppress(StoreError):

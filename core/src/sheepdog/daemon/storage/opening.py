@@ -23,6 +23,7 @@ from sheepdog.daemon.compat.object_store.replica_log import SmallWrites
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.block_sums import IN_C
+from sheepdog.daemon.storage.disk_survey import outlives_disks
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -183,7 +184,9 @@ class LocalStores:
         self, config: SheepConfig, store: LocalStore, shift: int, mark: Callable[[Iterable[int]], None]
     ) -> Journal | None:
         small_writes, thin = self._small_writes, self._is_thin()
-        small_writes.replay(store, block_size_shift=shift, sparse=thin)
+        small_writes.replay(
+            store, block_size_shift=shift, sparse=thin, needs_all_disks=outlives_disks(config, config.disks)
+        )
         if store.commits is not None:
             store.commits.confirm_synced()
             mark(sorted(small_writes.left.tail))
@@ -293,7 +296,10 @@ def start_journal(
             logger.warning("the journal in %s is not replayed", directory)
         else:
             shift = block_size_shift or DEFAULT_SHIFT
-            journal_files.replay(directory, store, block_size_shift=shift, left=left, ends=ends, sparse=sparse)
+            journal_files.replay(
+                directory, store, block_size_shift=shift, left=left, ends=ends, sparse=sparse,
+                needs_all_disks=outlives_disks(config, config.disks),
+            )  # fmt: skip
     if options is not None:
         return Journal(directory, options.size_bytes, left=left, ends=ends)
     if left_journal(directory):

@@ -58,7 +58,9 @@ class SmallWriteLog:
         self.left = Left()
         self.ends = LogEnds(directory, SMALL_WRITES)
 
-    def replay(self, store: ObjectStore, *, block_size_shift: int, sparse: bool = False) -> None:
+    def replay(
+        self, store: ObjectStore, *, block_size_shift: int, sparse: bool = False, needs_all_disks: bool = False
+    ) -> None:
         """Replays the log that a crash has left into the store, and fills ``left``.
 
         :raises ConfigError: it cannot be read, or there is no space.
@@ -66,7 +68,7 @@ class SmallWriteLog:
         self.left, shift = Left(), block_size_shift or DEFAULT_SHIFT
         journal_files.replay(
             self._directory, store, block_size_shift=shift, name=SMALL_WRITES, left=self.left, ends=self.ends,
-            sparse=sparse,
+            sparse=sparse, needs_all_disks=needs_all_disks,
         )  # fmt: skip
 
     def begin(self, left: Left | None = None) -> None:
