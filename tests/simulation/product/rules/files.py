@@ -59,6 +59,8 @@ class Files:
         if not running or self._checked.setdefault(running.node, progress.retired) == progress.retired:
             return
         self._checked[running.node] = progress.retired
+        if running.sheep is None:
+            return  # a starting node saves the epoch that it has read, after a power cut has undone a later one
         in_use = running.sheep.parts.identity.paths()  # all shards of another disk become stale when it returns
         for disk in [disk for disk in running.open_disks if disk.disk.path in in_use]:
             stored = running.stored.disk(disk.directory).refresh().layouts
