@@ -229,12 +229,12 @@ async def test_earlier_release_refuses(scene, monkeypatch):
 
 async def test_idle_objects_are_forgotten(scene, monkeypatch):
     """The memory of a lease does not grow with the volume. An object with a waiting write stays."""
-    monkeypatch.setattr(leases, "IDLE_MAX", 1)
     async with scene() as it:
         await it.earn()
         for oid in it.oids:
             await it.write(oid)
         ends = it.hold(it.gateway, it.oids[0])
+        monkeypatch.setattr(leases, "IDLE_MAX", 1)  # not earlier, because the sheep also ticks by itself
         it.gateway.gateway.leases.tick()
         assert it.gateway.primary.leased == {it.oids[0]}
         ends[0](0)
