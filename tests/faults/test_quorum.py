@@ -67,7 +67,8 @@ def test_restore_quorum(hosts: Hosts) -> None:
     hosts.stop(3, 4)
     for host in (4, 3, 1):
         hosts.start(host)
-    wait_for(lambda: hosts.is_member(1, asked=4), "the return of a former voter")
+    # They join in any order, and the cluster can run before the last one has.
+    wait_for(lambda: all(hosts.is_member(host, asked=3) for host in (1, 3, 4)), "both voters and a former one")
     wait_for(lambda: not hosts.run(1, "dog", "vdi", "list").returncode, "the cluster to run")
     hosts.must(3, "dog", "cluster", "add-voter", f"{hosts.network.host(1)}:7100")
     (volume,) = json.loads(hosts.must(1, "dog", "vdi", "list", "--json"))
