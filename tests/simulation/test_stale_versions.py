@@ -10,6 +10,7 @@ from sheepdog.daemon.catalog import vdi
 from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.run import stale_marker
 from sheepdog.daemon.recovery.run.passes import Passes
+from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.model.ids import vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
@@ -18,6 +19,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .operations import Site, run
 from .outages import Scene
 from .test_summaries import FORGOTTEN_S, Disk, away, back
 
@@ -31,11 +33,11 @@ def counts_change_within_an_epoch(monkeypatch):
 @pytest.fixture
 def late_fetches(monkeypatch):
     """Nodes begin to fetch only after 5 s."""
-    run = Passes.run
+    fetch = Passes.run
 
     async def late(*words):
         await trio.sleep(5)
-        await run(*words)
+        await fetch(*words)
 
     monkeypatch.setattr(Passes, "run", late)
 
@@ -318,3 +320,28 @@ def test_an_outdated_shard_helps_to_decode(monkeypatch):
             assert response.result or bytes(response.body).rstrip(b"\0") == b"x"
 
     simulate(1, scenario, setup="init", recovery_delay_s=600, redundancies=[sheepdog_redundancy()])
+
+
+def test_a_node_that_has_lost_its_disks_ends_no_epoch_that_counts_on_them(monkeypatch):
+    """Its recovery has nothing to do in the moment before it leaves. The others must keep what it was to fetch."""
+    prepare = Planner.prepare
+
+    async def without_disks(planner, cause):
+        planner._state.lacks_disks = planner._state.me.id == joiner.node.id
+        return await prepare(planner, cause)
+
+    async def scenario(simulation):
+        nonlocal joiner
+        site = await Site(simulation).build(hosts=3)
+        joiner = SimulatedSheep(simulation, 3)
+        simulation.nodes.append(joiner)
+        monkeypatch.setattr(Planner, "prepare", without_disks)
+        await joiner.start()
+        await trio.sleep(20)
+
+        first = simulation.nodes[0].sheep
+        assert len(first.state.ring.present) == 4 and not site.stored(3)
+        assert not first.recovery.whole()
+
+    joiner = None
+    run(scenario, setup="init")

@@ -57,6 +57,7 @@ from sheepdog.daemon.recovery.transfer.salvage import Salvage
 from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.daemon.recovery.transfer.staging import Staging
 from sheepdog.daemon.state import OK
+from sheepdog.daemon.storage.absent_store import StoreAbsent
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring
@@ -100,6 +101,7 @@ class Recovery:
         self._causes, self._run = causes, run = Causes(), RunState()
         self.shared, self.pace, own_ring = shared, shared.pace, partial(_ring_or_none, ring_of)
         self._allowance = Allowance(shared.clock, answered, self.whole)
+        announce = partial(self._announce, announce)
 
         def release(key: ShardKey) -> bool:
             return gateway().striped.undo.release(key)
@@ -150,6 +152,12 @@ class Recovery:
         self.vids_with_objects = lister.vids_with_objects
         self.maintenance_changed, self.completed = loop.maintenance_changed, completion.completed
         self.run, self.stale, self.is_in_maintenance = self._runner.run, shared.index, deferral.is_in_maintenance
+
+    async def _announce(self, broadcast: Callable[[int], Awaitable[None]], epoch: int) -> None:
+        """A node without its disks has nothing to recover, but that ends no epoch that counts on them."""
+        if self._state.lacks_disks and self._state.me.id in self._state.ring.present:
+            raise StoreAbsent
+        await broadcast(epoch)
 
     def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects]) -> Staging | None:
         """Returns what stages shards here. A gateway has none."""

@@ -170,6 +170,7 @@ class Resyncer(Part):
         try:
             try:
                 others = await self._executor.run(compare)
+                # If this node has refused a write for lack of space, clients have been reading ours since.
                 is_open = others and oid not in self._shared.divergent.refused
                 inspections = await self._inspect_all(oid, placement) if is_open else {}
                 better = self._better(oid, placement, inspections) if is_open else ()
@@ -204,8 +205,7 @@ class Resyncer(Part):
 
         Each replica has all acknowledged writes, but ours may also have been damaged on its disk. A replica with
         checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces, because
-        an interrupted push can leave the same incomplete replica on the other nodes. Ours also wins if this node has
-        refused a write for lack of space, because clients have been reading ours since.
+        an interrupted push can leave the same incomplete replica on the other nodes.
         """
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
         if oid in self._unproven:
