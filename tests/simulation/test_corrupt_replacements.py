@@ -8,7 +8,7 @@ import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.run.purge import Purger
-from sheepdog.errors import StoreDamaged
+from sheepdog.errors import SheepdogError, StoreDamaged
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog_store_packs.testing import packed_shards
 
@@ -150,8 +150,9 @@ def test_disk_that_awaits_its_repair(stores, purge, monkeypatch):
     run(scenario, setup="init")
 
 
-def test_the_inode_of_an_unfinished_snapshot_is_corrupt(monkeypatch, stores):
-    """It must not hide the volume that it was to continue."""
+@pytest.mark.parametrize("nosync", [False, True])
+def test_the_inode_of_an_unfinished_snapshot_is_corrupt(monkeypatch, stores, nosync):
+    """It must not hide the volume that it was to continue. With ``-n``, nothing proves that it was never used."""
 
     async def scenario(simulation):
         one = await family(simulation, 2, "1")
@@ -161,8 +162,13 @@ def test_the_inode_of_an_unfinished_snapshot_is_corrupt(monkeypatch, stores):
         key = ShardKey(inode_oid(vid + 1), REPLICA)
         await spoil(simulation, {host: store for host, store in stores.items() if store.exists(key)}, key)
 
+        if nosync:
+            with pytest.raises(SheepdogError, match="cannot be read"):
+                await one.take_snapshot("disk", "u")
+            assert any(store.exists(key) for store in stores.values())
+            return
         await check(simulation, "disk", b"aa")
         assert (await one.take_snapshot("disk", "u")).vid == vid
         await check(simulation, "disk", b"aa")
 
-    run(scenario, setup="init")
+    run(scenario, setup="init", nosync=nosync)

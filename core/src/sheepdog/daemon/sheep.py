@@ -196,6 +196,7 @@ class Sheep:
         self.batcher = Batcher()
         self.state = SheepState(me, config.vnode_mode, self.batcher)
         self.stats = Stats()
+        self.state.flushes = not config.nosync or config.journal is not None
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.batcher, self.spawn, clock.monotonic)
         self.peers = PeerPool(
@@ -217,7 +218,7 @@ class Sheep:
             )
             shards = Shards(
                 parts.store, store_executor, self.batcher, clock, self.spawn, parts.notes, observers,
-                durable=not config.nosync or config.journal is not None, direct=config.directio,
+                durable=self.state.flushes, direct=config.directio,
             )  # fmt: skip
         self.divergent: DivergentObjects = DivergentObjects(
             parts.notes, lambda oid, done: self.data_path.resync_scheduler.spread(oid, done)

@@ -64,6 +64,7 @@ class SheepState:
         self.has_served = False  # was OK at least once: requests then wait for a re-join instead of being refused
         self.joining = True  # the cluster's status is not known yet, and object requests wait for it
         self.excluded = False  # has left because its data path is broken, and waits until it works
+        self.flushes = True  # false with ``-n``, with which a power loss can undo any write
         self.lacks_disks = False
         """This storage node runs without its disks (``disk_manager``). ``me`` says so from its next join on."""
         self.alive: Callable[[], bool] = always

@@ -28,6 +28,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
 from sheepdog.model.vdi_lookup import LookupOutcome, LookupResult
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -141,9 +142,12 @@ class Lookups:
     async def _is_lost_unfinished(self, name: bytes, result: LookupResult) -> bool:
         """Whether the result is a child whose inode is lost or corrupt, while the volume before it is still writable.
 
-        No guest has used such a child, because that volume becomes a snapshot before the child is complete.
+        No guest has used such a child, because that volume becomes a snapshot before the child is complete. Without
+        flushes, a power loss can undo that step, so an inode that still exists stays.
         """
         if result.unreadable is None or not self.state.thin:
+            return False
+        if not self.state.flushes and result.unreadable.result != Result.NO_OBJ:
             return False
         if not (result.header and result.header.parent_vdi_id) or await self._absentees.of([inode_oid(result.vid)]):
             return False
