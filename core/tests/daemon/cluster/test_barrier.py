@@ -28,7 +28,7 @@ def barrier_with(*, flush=(), fence=()):
     gateway.submit_fence = lambda oid, done: done(next(fences))
     gateway.primary.divergent = Mock(oids={}, hopeless=set())
     gateway.unanswered.add(inode_oid(VID))
-    membership = Mock(other_members=list, metadata=AsyncMock(), reached=AsyncMock())
+    membership = Mock(other_members=list, metadata=AsyncMock(), reached=AsyncMock(), event_handled=AsyncMock())
     return Barrier(membership, Mock(), gateway, Mock(monotonic=trio.current_time))
 
 

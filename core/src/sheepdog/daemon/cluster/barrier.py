@@ -75,6 +75,8 @@ class Barrier:
                 tasks.start_soon(self._wait_for, node, position, drain_vid, silent)
             await self._membership.metadata.ensure_stored()
             result = await here(self._gateway.drain)
+        if drain_vid:  # a member that has left meanwhile has not answered, and only the next epoch stops its writes
+            await self._membership.event_handled()
         result = result or await here(self._gateway.flush)
         if not self._membership.admitted:
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")

@@ -90,6 +90,12 @@ class Membership(Joining):
         while self.done < position or not self.admitted:
             await self._progress.wait()
 
+    async def event_handled(self) -> None:
+        """Waits until the event that is being handled has its whole effect, or the session has ended."""
+        position, session = self.position, self._session
+        while self.done < position and self._session is session:
+            await self._progress.wait()
+
     async def mark_stale(self) -> None:
         """Marks the shards stale that the cluster has changed without this sheep's disks. No request waits for it."""
         if not self.gateway:
