@@ -5,12 +5,15 @@ import itertools
 import pytest
 import trio
 
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster.barrier import PATIENCE_S
+from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.discards import _Discard
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import References
+from sheepdog.daemon.objects.replica import Replica
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
@@ -455,5 +458,55 @@ def test_write_that_outlasts_a_snapshot(monkeypatch, delay, number):
         await manager.take_snapshot("disk", "early")
 
         assert await second.read(at) == await second.read(at + BLOCK) == OLD
+
+    simulate(1, scenario)
+
+
+def test_member_that_leaves_during_a_drain(monkeypatch):
+    """It has not confirmed the end of its writes, which the nodes accept until they have begun the next epoch."""
+    write = EpochLog.write
+
+    async def slow(*arguments):
+        await trio.sleep(DELAY_S)
+        await write(*arguments)
+
+    async def scenario(simulation):
+        await guests(simulation)
+        sheep, vid = simulation.nodes[0].sheep, await simulation.client("dog").find_volume("disk")
+        epoch = sheep.state.epoch
+        monkeypatch.setattr(EpochLog, "write", slow)
+        await simulation.kill(2)
+
+        await sheep.control.barrier.confirm(drain_vid=vid)
+
+        assert sheep.state.epoch > epoch
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_write_in_the_queue_of_a_slow_disk(monkeypatch, late):
+    """Only one node has got it when its primary dies. That node is the next primary in one of the two cases."""
+    write = Replica.write
+
+    async def scenario(simulation):
+        guest, _ = await guests(simulation, 8)
+        vid, placer = await simulation.client("dog").find_volume("disk"), guest.sheep.gateway.placer
+        index = next(index for index in range(8) if placer.placement(data_oid(vid, index)).here)
+        oid, slow, ends = data_oid(vid, index), simulation.nodes[late].sheep, []
+        await guest.write(index * MiB, OLD)
+        slow.gateway.shards.occupy(ShardKey(oid), ends.append, lambda *_: None)
+        with monkeypatch.context() as patch:
+            patch.setattr(Replica, "write", lambda it, *a, **k: it._state is slow.state and write(it, *a, **k))
+            give_up(guest, index * MiB, NEW)
+            await trio.sleep(0.5)
+            await simulation.kill(2)
+        await simulation.until(lambda: len(slow.state.members) == 2, "the next epoch")
+        await trio.sleep(2)
+        ends[0](0, None)
+        await trio.sleep(DELAY_S)
+        await simulation.settled()
+
+        simulation.check_copies(oid, 3)
 
     simulate(1, scenario)

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from sheepdog.contracts.modules.hosts import Awaited as Awaited
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import ObjectStore
+from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId
@@ -323,6 +323,9 @@ class Backend(Protocol):
 
         :raises StoreError: what ``work`` raised. Not to be called on a gateway.
         """
+
+    async def changes_ended(self, key: ShardKey) -> None:
+        """See ``ShardQueues.changes_ended``."""
 
     async def switch(self, store_name: str) -> None:
         """Switches to an empty store of that name. It does nothing on a gateway.

@@ -355,6 +355,9 @@ class Backend:
     def counters(self):
         return range(15)
 
+    async def changes_ended(self, key):
+        pass
+
     async def use(self, work):
         return await self.executor.run(lambda: work(self.store))
 

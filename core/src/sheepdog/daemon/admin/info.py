@@ -311,6 +311,7 @@ class Info:
                     continue
             raise ObjectNotFound(f"oid={oid:016x} is not here, nor its version of epoch={epoch}")
 
+        await self._backend.changes_ended(ShardKey(oid))
         return Response(variant=HashResponse(await self._backend.use(work), without_zeros).pack())
 
     async def repair_replica(self, request: Request) -> Response:

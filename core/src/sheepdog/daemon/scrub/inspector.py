@@ -70,6 +70,7 @@ class Inspector:
     async def inspect(self, key: ShardKey) -> Inspection:
         """The verdict and the digest of the local shard."""
         assert self._shards is not None, "asked of a sheep with a store"
+        await self._shards.changes_ended(key)
         store = self._shards.store
         require_checked(self._shards, key)
         try:

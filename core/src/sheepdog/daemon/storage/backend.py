@@ -12,7 +12,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
-from sheepdog.contracts.store import ObjectStore
+from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import BlockSharing, DiskPlacement
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
@@ -209,6 +209,11 @@ class LocalBackend:
             shards.replace(store)
             self._set_classes(self._classes)
             self.disks_changed()  # the disks may have several classes now
+
+    async def changes_ended(self, key: ShardKey) -> None:
+        """See ``interfaces.Backend``."""
+        if self.shards is not None:
+            await self.shards.changes_ended(key)
 
     async def use(self, work: Callable[[LocalStore], T]) -> T:
         """Runs ``work(store)`` on a worker thread. If a disk fails, retries without it while another one is left.

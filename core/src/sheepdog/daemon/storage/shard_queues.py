@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.requests.retries import collect
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.group_commits import Done, Work
@@ -93,6 +94,14 @@ class ShardQueues:
     def changing(self) -> list[ShardKey]:
         """All shards that workers are changing."""
         return list(self._queues)
+
+    async def changes_ended(self, key: ShardKey) -> None:
+        """Waits for the queued changes of the shard, before it is compared with another replica.
+
+        They take effect even if their primary, connection or epoch has ended since they were accepted.
+        """
+        if self.busy(key):
+            await result_of(self._batcher, partial(self.occupy, key, lambda finish: finish(0, None), alters=False))
 
     def submit(self, work: Work, done: Done) -> None:
         """Runs ``work()`` on a worker thread, outside of any shard's queue."""

@@ -138,6 +138,7 @@ class Resyncer(Part):
 
     async def _resync_replicas(self, oid: int, placement: Placement, *, may_merge: bool = True) -> int:
         key = ShardKey(oid, REPLICA)
+        await self._shards.changes_ended(key)
         store = self._shards.store
         require_checked(self._shards, key)
         if not await self._executor.run(lambda: store.exists(key)):
