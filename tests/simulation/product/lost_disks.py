@@ -94,9 +94,16 @@ def plug_again(world, host, path):
 
 
 def replace_damaged_disks(world, node):
-    """A running node waits for a disk whose label is damaged, until the operator acts."""
+    """A running node waits for a disk whose label is damaged, until the operator acts.
+
+    If that disk has never got a shard, the node cannot tell it from a blank one.
+    """
     said = "\n".join(node.errors)
-    for path in sorted(set(re.findall(r"waits for the disk (\S+): it (?:has lost its label|is an old|belongs)", said))):
+    paths = set(re.findall(r"waits for the disk (\S+): it (?:has lost its label|is an old|belongs)", said))
+    for path in re.findall(r"waits for the disk (\S+): it is empty", said):
+        if not any(name.startswith(f"{path}/packs/") for name, _ in node.host.node_files()):
+            paths.add(path)
+    for path in sorted(paths):
         if (disk := (node.host, path)) not in world.lost_disks:  # the operator would plug its empty mount point
             node.errors.clear()
             world.lost_disks.add(disk)
