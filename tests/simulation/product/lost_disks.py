@@ -6,6 +6,7 @@ import re
 
 from sheepdog.daemon.storage.disk_watch import PROBES
 from sheepdog.errors import RequestError
+from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.wire.opcodes import Op
 
 from .hosts import DISK_BYTES
@@ -109,3 +110,12 @@ def replace_damaged_disks(world, node):
             world.lost_disks.add(disk)
             plug_again(world, *disk)
             world.lost_disks.remove(disk)
+
+
+def replace_unreadable_disks(world, host):
+    """A node waits for good if it can read the label of none of its disks. The operator acts after the faults."""
+    labels = {path: host.find(f"{path}/{LABEL_FILE}") for path in host.data_disks}
+    is_waiting = any("without disks" in node.status for node in host.nodes if node.process is not None)
+    if is_waiting and all(label is not None and label.unreadable for label in labels.values()):
+        for path in labels:
+            plug_again(world, host, path)

@@ -14,7 +14,7 @@ from .commands import Operator
 from .disk_errors import plug_failed_disks
 from .faults import Faults
 from .guests import read_image
-from .lost_disks import replace_damaged_disks
+from .lost_disks import replace_damaged_disks, replace_unreadable_disks
 from .plan import PREALLOCATED, WITNESS, WRITE_BACK
 from .scattered import scatter
 from .spent import check_spent
@@ -119,6 +119,9 @@ class Scenario:
 
     def _is_whole(self):
         self._help_nodes()
+        for host in self.world.members():
+            if host.name in self.world.failing:
+                replace_unreadable_disks(self.world, host)
         nodes = self.world.nodes()
         statuses = {node.status for node in nodes}
         return len(statuses) == 1 and statuses.pop().endswith(f", {len(nodes)} sheep")
