@@ -1,5 +1,6 @@
 """Replicas that are created on the event loop, and the marks for which their log entries stand in."""
 
+import errno
 import os
 import random
 import shutil
@@ -29,7 +30,7 @@ from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.results import Result
-from sheepdog_store_packs import building, oid_filter
+from sheepdog_store_packs import building, oid_filter, salvage
 from sheepdog_store_packs.commits import UNMARKED_MAX
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
@@ -370,3 +371,20 @@ def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatc
     with closing(thin_store(crashed / "disk")) as again:
         replay(str(crashed), again, block_size_shift=22, name=SMALL_WRITES if coded else JOURNAL, sparse=True)
         assert get(again, one) == b"new" + (DATA * 16)[3:]
+
+
+def test_the_first_shard_of_a_full_disk(tmp_path, monkeypatch):
+    """Each attempt reports the lack of space, after which recovery tries again. The first one leaves an index."""
+
+    def full(*_, **__):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with closing(thin_store(tmp_path / "disk")) as store:
+        for owner, name in ((Index, "_open"), (salvage, "prepare")):
+            with monkeypatch.context() as patch, pytest.raises(StoreFull):
+                patch.setattr(owner, name, full)
+                create(store, key(1), b"x" * BLOCK)
+
+        create(store, key(1), b"x" * BLOCK)
+
+        assert get(store, key(1), BLOCK) == b"x" * BLOCK

@@ -9,14 +9,25 @@ from contextlib import contextmanager
 from itertools import product
 from typing import NamedTuple
 
-from sheepdog.api import INDEX_MASK, ConfigError, Disk, DiskSet, Lineage, ShardKey, StoreBusy, StoreError, StoreOptions
+from sheepdog.api import (
+    INDEX_MASK,
+    ConfigError,
+    Disk,
+    DiskSet,
+    Lineage,
+    ShardKey,
+    StoreBusy,
+    StoreError,
+    StoreFull,
+    StoreOptions,
+)
 from sheepdog_store_packs import building
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import LIVE, Layout, Name, lock_number
 from sheepdog_store_packs.layout_table import TABLE_BYTES
 from sheepdog_store_packs.reclaim import Reclaimer
 from sheepdog_store_packs.records import name_of
-from sheepdog_store_packs.restoring import attribute_of, has_packs
+from sheepdog_store_packs.restoring import NoSpaceToOpen, attribute_of, has_packs
 from sheepdog_store_packs.verifying import Importer
 
 logger = logging.getLogger(__name__)
@@ -172,7 +183,10 @@ class PackDisks:
             if disk not in self.set.paths.disks:
                 raise StoreBusy(f"{disk.path} is no longer in use")
             found = next((opened for opened in self.open if opened.disk is disk), None)
-            return found or self._add(disk)
+            try:
+                return found or self._add(disk)
+            except NoSpaceToOpen as error:  # an earlier attempt has left an index
+                raise StoreFull(str(error)) from error
 
     def ready_home(self, oid: int) -> PackDisk | None:
         """The disk for a new shard, if no other one has the object, and a change there needs no waiting."""

@@ -54,6 +54,10 @@ IN_USE = b"in use"  # its value while the log may have records
 OWN_FILES = re.compile(r"[0-9a-f]{8}\.(pack|sums)|(index|sums)\.db(-wal)?|(sums|log)\.end|log", re.ASCII)
 
 
+class NoSpaceToOpen(ConfigError):
+    """The disk is too full for the files that the store needs. The message says how much to free."""
+
+
 def has_packs(disk: Disk) -> bool:
     return os.path.isdir(os.path.join(disk.path, PACKS))
 
@@ -141,7 +145,7 @@ class OpenedDisk(LoggedDisk):
             file_io.sync_directory(disk.path)
         except OSError as error:
             if is_full(error) and os.path.exists(path := os.path.join(directory, FILE)):
-                raise ConfigError(f"no space to rewrite {path}; free as much space as that file takes") from error
+                raise NoSpaceToOpen(f"no space to rewrite {path}; free as much space as that file takes") from error
             if is_inaccessible(error) and not is_full(error) and os.path.exists(os.path.join(directory, FILE)):
                 raise inaccessible(error, error.filename or directory) from error
             raise disk.trouble(error, f"opening {directory}") from error
@@ -152,7 +156,7 @@ class OpenedDisk(LoggedDisk):
             has_shards = isinstance(error, StoreFull) and not self.index.is_empty()
             self.index.close()
             if has_shards:
-                raise ConfigError(f"{error}; free at least 1 MiB there") from error
+                raise NoSpaceToOpen(f"{error}; free at least 1 MiB there") from error
             raise
 
     def _load(self) -> None:
