@@ -315,3 +315,26 @@ def test_a_bad_block_in_an_object_that_no_volume_needs(on_disk):
         assert not asker.recovery.missing.in_vain
 
     on_disk(scenario, 2, "2")
+
+
+@pytest.mark.parametrize("spoilt", [1, 2])
+def test_bad_blocks_in_what_an_interrupted_creation_has_left(on_disk, spoilt):
+    """Too few shards exist for a repair. Each pass finds the corrupt ones once, and counts none as repaired."""
+
+    async def scenario(simulation, disk):
+        disk.oid += 1
+        placement = simulation.nodes[0].sheep.placer.placement(disk.oid)
+        nodes = [next(one for one in simulation.nodes if one.node.id == placement.positions[at]) for at in (0, 1)]
+        for index, node in enumerate(nodes[:spoilt]):
+            key, store = ShardKey(disk.oid, index), disk.stores[node.number].engine
+            store.create(key, b"x" * BLOCK, offset_bytes=0, size_bytes=placement.shard_bytes, sparse=True, durable=True)
+            disk.spoil(node.number, 0)
+
+        for _ in range(2):
+            await disk.scrub()
+
+            counts = [node.sheep.scrubber.status() for node in nodes[:spoilt]]
+            assert [(one["found"], one["repaired"], one["repairing"]) for one in counts] == [(1, 0, 0)] * spoilt
+        assert await disk.health() == "healthy" and not await disk.lost()
+
+    on_disk(scenario, 5, "4:1")

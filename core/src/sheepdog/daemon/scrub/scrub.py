@@ -33,6 +33,7 @@ from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
 from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.objects.verdicts import Outcome
 from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.decoding import sized
@@ -117,6 +118,7 @@ class Scrubber:
         self._queued = anyio.Event()
         self._unknown = 0  # shards without checksums that are still to be compared after the start
         self._told: set[tuple[ShardKey, int]] = set()  # stale versions that were reported as corrupt
+        self._leftovers: dict[ShardKey, str] = {}  # corrupt shards that no volume needs, each with the reason
         self._due = 0.0  # by clock.time()
         self._saved_at = 0.0
         self._debt_s = 0.0
@@ -128,7 +130,7 @@ class Scrubber:
     def _state_changed(self) -> None:
         """Retries the unrepairable shards after a membership change, because a new member may have intact ones."""
         if self._state.ring is not self._ring:
-            self._ring = self._state.ring
+            self._ring, self._leftovers = self._state.ring, {}
             self._retry_unrepairable()
 
     def _retry_unrepairable(self) -> None:
@@ -157,7 +159,7 @@ class Scrubber:
         """Reports a corrupt shard, and queues it for repair. Called on the event loop."""
         key = ShardKey(error.oid, error.index)
         if error.epoch is None:
-            if key in self._queue or self._listed(key) is not None:
+            if key in self._queue or self._listed(key) is not None or self._leftovers.get(key) == error.reason:
                 return
         elif (key, error.epoch) in self._told:
             return
@@ -329,7 +331,7 @@ class Scrubber:
                 unrepairable=state.unrepairable,
                 corrupt=state.corrupt,
             )
-        self._running = True
+        self._running, self._leftovers = True, {}
         self._debt_s = 0.0
         logger.info("scrub: %s", "resuming" if state.objects else "started")
         try:
@@ -513,9 +515,11 @@ class Scrubber:
 
     async def _compare(self, key: ShardKey, reason: str) -> bool:
         """Has the object's shards compared and repaired. Returns False if that has to be retried."""
-        was_clean = self._is_epoch_clean()
+        was_clean, resyncer = self._is_epoch_clean(), self._recovery.resyncer
+        assert resyncer is not None, "a node that scrubs stores objects"
         try:
             outcome = await self._repairs.compare(key.oid)
+            is_leftover = key in self._queue and outcome == Outcome() and await resyncer.is_leftover(key.oid)
         except StoreDeviceError as error:
             assert self._shards is not None
             self._shards.disk_failed(error)
@@ -527,6 +531,10 @@ class Scrubber:
         if key not in self._queue:
             state.found += outcome.damaged
             state.repaired += outcome.repaired
+        elif is_leftover:
+            # It may stay corrupt. If it were queued again, the comparisons for two such shards would start each other.
+            logger.info("scrub: oid=%016x needs no repair, because no volume uses it", key.oid)
+            self._leftovers[key] = reason
         elif not outcome.undecided:  # the comparison for another node may have repaired it
             state.repaired += 1
         if outcome.undecided:
