@@ -168,3 +168,8 @@ class SheepConfig:
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"
         assert self.vnodes is None or self.vnode_mode is VnodeMode.NODE, "the sizes of disks say how many vnodes"
+
+    @property
+    def flushes(self) -> bool:
+        """Whether writes are made durable. With ``-n``, only a journal does that."""
+        return not self.nosync or self.journal is not None

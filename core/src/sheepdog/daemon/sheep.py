@@ -196,7 +196,7 @@ class Sheep:
         self.batcher = Batcher()
         self.state = SheepState(me, config.vnode_mode, self.batcher)
         self.stats = Stats()
-        self.state.flushes = not config.nosync or config.journal is not None
+        self.state.flushes = config.flushes
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.batcher, self.spawn, clock.monotonic)
         self.peers = PeerPool(

@@ -80,7 +80,7 @@ class LocalStores:
         self._node = me if by_disk else None
         self._open_plugin = open_plugin
         self._reserved_bytes = storedir.reserved_bytes
-        self._durable = not config.nosync or config.journal is not None
+        self._durable = config.flushes
         thin = disk_config is not None and bool(disk_config.flags & ClusterFlag.THIN)
         self._checksum_files = files = ChecksumFiles(
             config.base,
