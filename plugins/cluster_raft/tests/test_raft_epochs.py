@@ -10,7 +10,7 @@ import pytest
 
 from sheepdog.api import ConfigError, GroupMember, GroupState
 from sheepdog.testing.kits.cluster import PATIENCE_S, kit_node
-from sheepdog_cluster_raft import server
+from sheepdog_cluster_raft import journal, server
 from sheepdog_cluster_raft.driver import RaftDriver
 from sheepdog_cluster_raft.log import epoch_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions
@@ -93,6 +93,25 @@ async def test_power_loss_spares_the_file_latest(options, monkeypatch):
 
     assert flushed.count(latest := f"{options.directory}/latest") == 1
     assert flushed[flushed.index(latest) + 1] == options.directory
+
+
+@pytest.mark.anyio
+async def test_a_failed_write_of_the_file_latest_is_repeated(options, monkeypatch):
+    """The disk is full at first. The first write that succeeds is the one with the flush."""
+    flushes, overwrite = [], journal.overwrite
+
+    def full_at_first(path, data, *, flush):
+        flushes.append(flush)
+        if len(flushes) == 1:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        overwrite(path, data, flush=flush)
+
+    monkeypatch.setattr(journal, "overwrite", full_at_first)
+
+    async with RaftDriver(options).join(kit_node(0), b""):
+        await until(lambda: len(flushes) > 1)
+
+    assert flushes[:2] == [True, True]
 
 
 @pytest.mark.anyio

@@ -497,11 +497,13 @@ class Latest(NamedTuple):
     voters: Voters
     end: tuple[int, int]
 
-    def write(self, directory: str, address: str, *, flush: bool = False) -> None:
-        """Writes the file. A failure, or a power loss without ``flush``, only leaves the record older or missing."""
+    def write(self, directory: str, address: str, *, flush: bool = False) -> bool:
+        """Returns whether the file is written. A power loss without ``flush`` leaves the record older or missing."""
         header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
         with suppress(OSError):
             overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=flush)
+            return True
+        return False
 
     @staticmethod
     def is_stored(directory: Path) -> bool:

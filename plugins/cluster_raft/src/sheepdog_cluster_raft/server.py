@@ -20,7 +20,7 @@ from typing import Any
 from sheepdog.api import ClusterUnavailable, ConfigError, check_access
 from sheepdog_cluster_raft.epochs import Epochs, is_complete
 from sheepdog_cluster_raft.files import LOCK, open_expendable
-from sheepdog_cluster_raft.journal import LATEST, JournalDamaged, Latest
+from sheepdog_cluster_raft.journal import LATEST, RETRY_S, JournalDamaged, Latest
 from sheepdog_cluster_raft.library import FAIL_REASON
 from sheepdog_cluster_raft.log import TICK_S, Applied, ReplicatedLog, voters_entry
 from sheepdog_cluster_raft.options import RaftOptions
@@ -74,6 +74,7 @@ class Server:
         self._unconnected_s: dict[str, float] = {}  # by voter, since when it has been disconnected
         self._polled_s = 0.0
         self._noted: Latest | None = None
+        self._note_s = 0.0  # after a failure, when to write the file again
         self._log: ReplicatedLog | None = None
         self._claimed = ExitStack()
         self._started = threading.Event()
@@ -160,12 +161,14 @@ class Server:
         assert self._options.directory is not None and log.address is not None, "a voter has both"
         committed, known = log.lists.at(log.raftCommitIndex), log.lists.known
         latest = Latest(known if known is not None and known.index > committed.index else committed, log.end)
-        if latest != self._noted:
+        if latest != self._noted and time.monotonic() >= self._note_s:
             # The first write is durable, because a voter without the file counts as one that has lost its log. So
             # is each new list: with a former one and without its log, the founder would take itself for the only voter.
             is_new = self._noted is None or self._noted.voters != latest.voters
-            latest.write(self._options.directory, log.address, flush=is_new)
-            self._noted = latest
+            if latest.write(self._options.directory, log.address, flush=is_new):
+                self._noted = latest
+            else:
+                self._note_s = time.monotonic() + RETRY_S
 
     def _note_connections(self, log: ReplicatedLog) -> None:
         if (now_s := time.monotonic()) - self._polled_s >= POLL_S:
