@@ -2,7 +2,7 @@
 
 import os
 import shutil
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -11,12 +11,13 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record
-from sheepdog.errors import ShardCorrupt
+from sheepdog.errors import ConfigError, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.store import get
+from sheepdog_store_packs.disk import PackDisk
 
-from .helpers import BLOCK, OneLine, create, key, open_plugin, packs, use_small_files
+from .helpers import BLOCK, OneLine, create, key, open_plugin, packs, thin_store, use_small_files
 
 BUSY, IDLE = key(1, 0), key(1, 1)
 BEFORE = b"a" * BLOCK + b"b" * BLOCK + b"c" * BLOCK
@@ -211,3 +212,26 @@ def test_the_end_of_the_log_is_confirmed(node, monkeypatch, event):
         node.store.sync_stale()
 
     assert ends[-1] == node.log.with_name("log.end").read_bytes()
+
+
+@pytest.mark.parametrize("step", ["_load", "_open_checksums", "_find_kept_writes", "commit"])
+def test_a_failed_start_leaves_no_file_open(tmp_path, monkeypatch, step):
+    """The second disk fails when the first one is open. An open file would keep a dead disk from being unmounted."""
+    disks, real = [tmp_path / "first", tmp_path / "second"], getattr(PackDisk, step)
+    for disk in disks:
+        disk.mkdir()
+    with closing(thin_store(disks)) as store:
+        for index in range(16):
+            create(store, key(1, index), BEFORE)
+
+    def fail_on_the_second(disk, *arguments, **options):
+        if disk.disk.path == str(disks[1]):
+            raise ConfigError("it has failed")
+        real(disk, *arguments, **options)
+
+    monkeypatch.setattr(PackDisk, step, fail_on_the_second)
+    with pytest.raises(ConfigError, match="it has failed") as _kept:
+        thin_store(disks)
+
+    opened = [os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")]
+    assert not [path for path in opened if path.startswith(str(tmp_path))]

@@ -52,7 +52,8 @@ class ConvertingStore(PackedStore):
         self._unchecked = files
         self._files = files if options.checksummed is None else options.checksummed(files)
         self._flush_marks: Callable[[], None] = lambda: None
-        self.integrity.repairing(self._finish_moves)
+        with self._disks.opening():
+            self.integrity.repairing(self._finish_moves)
 
     def _finish_moves(self) -> None:
         for key in self._files.keys() if self._disks.open else ():

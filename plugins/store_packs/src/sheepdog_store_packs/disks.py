@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import product
 from typing import NamedTuple
 
@@ -72,16 +72,28 @@ class PackDisks:
         self.open = tuple[PackDisk, ...]()
         self.moves = 0
         """Grows before a shard disappears from one place after it has appeared in another."""
-        for disk in disks.paths.disks:
-            try:
-                # If the node has used this store, a disk that has had packs must still have them.
-                if has_packs(disk) or (not options.replacing and attribute_of(disk.path) is not None):
-                    self._add(disk)
-            except StoreError as error:
-                if len(disks.paths.disks) == 1:
-                    raise ConfigError(str(error)) from error
-                logger.error("%s", error)
-                remove_disk(disk.path)
+        with self.opening():
+            for disk in disks.paths.disks:
+                try:
+                    # If the node has used this store, a disk that has had packs must still have them.
+                    if has_packs(disk) or (not options.replacing and attribute_of(disk.path) is not None):
+                        self._add(disk)
+                except StoreError as error:
+                    if len(disks.paths.disks) == 1:
+                        raise ConfigError(str(error)) from error
+                    logger.error("%s", error)
+                    remove_disk(disk.path)
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Closes all disks if the opening of the store fails. An open file would keep a dead disk mounted."""
+        try:
+            yield
+        except BaseException:
+            for disk in self.open:
+                with suppress(StoreError, OSError):
+                    self.close(disk.disk.path)
+            raise
 
     def _add(self, directory: Disk) -> PackDisk:
         disk = PackDisk(directory, self._options)

@@ -155,6 +155,8 @@ class OpenedDisk(LoggedDisk):
         except BaseException as error:
             has_shards = isinstance(error, StoreFull) and not self.index.is_empty()
             self.index.close()
+            for name in vars(self).keys() & {"files", "log"}:  # as far as they were opened
+                vars(self).pop(name).close()
             if has_shards:
                 raise NoSpaceToOpen(f"{error}; free at least 1 MiB there") from error
             raise

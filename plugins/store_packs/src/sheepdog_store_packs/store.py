@@ -60,10 +60,11 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         self._disks = PackDisks(disks, options, remove_disk or disks.remove)
         self._integrity = PackIntegrity(self._disks)
         self._unmarked = {oid for disk in self._disks.open for oid in disk.unmarked}
-        self.integrity.repairing(self._disks.drop_doubles)
-        self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
-        for disk in self._disks.open:
-            self._repeat_kept_writes(disk)
+        with self._disks.opening():
+            self.integrity.repairing(self._disks.drop_doubles)
+            self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
+            for disk in self._disks.open:
+                self._repeat_kept_writes(disk)
 
     def _repeat_kept_writes(self, disk: PackDisk) -> None:
         """Restores the cached writes of a killed process. The caller's intents name their objects."""
