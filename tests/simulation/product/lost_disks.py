@@ -14,6 +14,8 @@ from .plan import TWO_NODES
 from .system.kernel import kernel, sleep
 from .system.storage import Directory, File, FileSystem, error
 
+SHORT_WAIT_S = 60
+
 
 def _fail(*_, **__):
     raise error(errno.EIO)
@@ -113,9 +115,12 @@ def replace_damaged_disks(world, node):
 
 
 def replace_unreadable_disks(world, host):
-    """A node waits for good if it can read the label of none of its disks. The operator acts after the faults."""
-    labels = {path: host.find(f"{path}/{LABEL_FILE}") for path in host.data_disks}
+    """A node that cannot read a label waits for the grace period, and for good if it has no other disk.
+
+    The operator acts after the faults, unless that wait is short.
+    """
+    paths = [path for path in host.data_disks if (label := host.find(f"{path}/{LABEL_FILE}")) and label.unreadable]
     is_waiting = any("without disks" in node.status for node in host.nodes if node.process is not None)
-    if is_waiting and all(label is not None and label.unreadable for label in labels.values()):
-        for path in labels:
+    if is_waiting and (len(paths) == len(host.data_disks) or world.plan.grace_s > SHORT_WAIT_S):
+        for path in paths:
             plug_again(world, host, path)
