@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from on_disk import shards
+from on_disk import digests, shards
 from recovery_scenes import in_place
 from scenes import live_inodes
 
@@ -24,10 +23,10 @@ def identical(cluster: SheepCluster) -> None:
 
     Erasure-coded shards are compared only with those of the same index.
     """
-    versions: dict[tuple[int, int], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    versions: dict[tuple[int, int], dict[bytes, list[str]]] = defaultdict(lambda: defaultdict(list))
     for sheep in cluster.live:
-        for key, shard in shards(cluster, sheep.index).items():
-            versions[key][hashlib.blake2b(shard.read_bytes()).hexdigest()].append(f"sheep {sheep.index}")
+        for key, digest in digests(cluster, sheep.index).items():
+            versions[key][digest].append(f"sheep {sheep.index}")
     different = {f"{oid:016x}": sorted(found.values()) for (oid, _), found in versions.items() if len(found) > 1}
     assert versions, "nothing is stored"
     assert not different, f"copies differ: {different}"

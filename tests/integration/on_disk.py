@@ -5,6 +5,7 @@ A *shard* here is also a replica. ``sheepdog_store_packs.testing`` knows the for
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -69,6 +70,11 @@ class Shard:
     def version(self) -> object:
         """Where its first byte is. That changes when the node recreates the shard, and not when it writes to it."""
         return self._place.place(0) if isinstance(self._place, PackedShard) else self.path.stat().st_ino
+
+    @property
+    def places(self) -> object:
+        """Where all its bytes are."""
+        return self._place.layout.row() if isinstance(self._place, PackedShard) else self.path
 
     def read_bytes(self, length: int | None = None) -> bytes:
         """The bytes at its place, or the first ones. Empty if the place has gone meanwhile."""
@@ -154,6 +160,21 @@ def shards(cluster: SheepCluster, node: int, disks: Iterable[Path | str] = ()) -
         if (match := _FILE_NAME.fullmatch(path.name)) and ".stale" not in path.parts and path.is_file():
             places[int(match[1], 16), int(match[2] or -1)] = _ObjectFile(path)
     return {key: Shard(cluster, node, key, place) for key, place in places.items()}
+
+
+def digests(cluster: SheepCluster, node: int) -> dict[Key, bytes]:
+    """Of the live shards of a node that may be running.
+
+    Its background work removes and moves shards, and their former places then read as zeros. So a digest counts only if
+    the shard is still there afterwards.
+    """
+    found, unread = {}, shards(cluster, node)
+    while unread:
+        read = {key: hashlib.blake2b(shard.read_bytes()).digest() for key, shard in unread.items()}
+        now = {key: shard for key, shard in shards(cluster, node).items() if key in unread}
+        found |= {key: read[key] for key, shard in now.items() if shard.places == unread[key].places}
+        unread = {key: shard for key, shard in now.items() if key not in found}
+    return found
 
 
 def replicas(cluster: SheepCluster, oid: int, index: int = -1) -> list[Shard]:
