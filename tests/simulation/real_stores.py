@@ -20,6 +20,7 @@ class RealStores:
     def __init__(self, base):
         self.base = base
         self.fill = {}
+        self.durable = False
         self._open = {}
 
     def of(self, node):
@@ -31,7 +32,7 @@ class RealStores:
             self._open.pop(node.number).close()
         path = self.base / str(node.number)
         path.mkdir(parents=True, exist_ok=True)
-        self._open[node.number] = sheepdog_object_store(StoreOptions((str(path),), durable=False))
+        self._open[node.number] = sheepdog_object_store(StoreOptions((str(path),), durable=self.durable))
         return self._open[node.number]
 
     def used(self, path):

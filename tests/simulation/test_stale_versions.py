@@ -6,12 +6,14 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.admin.admin import Admin
 from sheepdog.daemon.catalog import vdi
 from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.run import stale_marker
+from sheepdog.daemon.recovery.run.completion import Completion
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.planner import Planner
-from sheepdog.model.ids import vid_of
+from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.wire.header import Request
@@ -344,4 +346,36 @@ def test_a_node_that_has_lost_its_disks_ends_no_epoch_that_counts_on_them(monkey
         assert not first.recovery.whole()
 
     joiner = None
+    run(scenario, setup="init")
+
+
+def test_a_new_shard_is_durable_before_its_node_ends_the_epoch(monkeypatch, stores):
+    """Recovery does not fetch a shard that awaits its commit. Afterwards, the others may delete their stale ones."""
+    finish, announce = Completion.finish, Admin.announce_recovered
+
+    async def after_a_creation(completion):
+        if key is not None and completion._state.me.id == node.node.id:
+            stores.of(node).create(key, b"x", offset_bytes=0, size_bytes=1 << 20, sparse=True, durable=False)
+            is_durable.append(is_logged())
+        return await finish(completion)
+
+    async def watched(admin, epoch):
+        if key is not None and admin._state.me.id == node.node.id:
+            is_durable.append(is_logged())
+        await announce(admin, epoch)
+
+    def is_logged():
+        return not any(disk.has_unsynced((key.oid,)) for disk in stores.of(node)._disks.open)
+
+    async def scenario(simulation):
+        nonlocal node, key
+        site = await Site(simulation).build(hosts=4, objects=1)
+        node, key = simulation.nodes[0], ShardKey(data_oid(site.vid, 1))
+        await site.down(3)
+
+        assert is_durable == [False, True]
+
+    node, key, is_durable, stores.durable = None, None, [], True
+    monkeypatch.setattr(Completion, "finish", after_a_creation)
+    monkeypatch.setattr(Admin, "announce_recovered", watched)
     run(scenario, setup="init")

@@ -64,6 +64,8 @@ class Completion(Part):
         epoch = self._state.epoch
         again = shared.progress.clean_epoch == epoch
         await self._planner.note_cramped()
+        if shared.has_disks:  # a shard that a request has just created counts as present before it is durable
+            await self._executor.run(self._shards.store.sync_stale)
         if causes.replaced():
             return True
         if missing.in_vain:
