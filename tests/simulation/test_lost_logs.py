@@ -138,6 +138,29 @@ def test_two_nodes_lose_their_logs(machines, tmp_path, intact):
     simulate(1, scenario, setup="init")
 
 
+def test_a_node_loses_its_log_while_it_is_a_dead_member(machines, tmp_path):
+    """No write can have succeeded in the epoch that it has missed, so the shards from before and after that fit."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3, POLICY_2_1)
+        survivor, epoch = scene.sheep(0).state, scene.sheep(0).state.epoch
+        for number in (1, 2):
+            await simulation.kill(number, power=True)
+        await simulation.until(lambda: survivor.epoch > epoch, "the first departure")
+        (victim,) = (node.number for node in scene.nodes[1:] if node.node.id in survivor.ring.present)
+        await scene.crash()
+        await trio.sleep(20)
+
+        machines.damage = (tmp_path / str(victim) / PACKS_LOG).unlink
+        await scene.start(victim, 0, 3 - victim)
+        await simulation.settled()
+
+        assert await scene.read() == {b"1"}
+        assert scene.sheep(0).recovery.whole()
+
+    simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])
+
+
 def test_a_single_replica_loses_its_log(machines, tmp_path):
     """No other node can repair that volume, so the node names it and starts only once the operator accepts the loss."""
 

@@ -109,16 +109,29 @@ class DirectoryCheck(DirectoryGuard):
             if not report.empty:
                 await log.write_config()
         if erase or identity.disk_lost or (report.empty and (outdated or any(node.id == me for node in before))):
-            await backend.recovery.data_lost(epoch, lacks_writes=identity.disk_outdated and not report.accepted)
+            lacks_writes = identity.disk_outdated and not report.accepted
+            await backend.recovery.data_lost(await self._last_served(report, epoch), lacks_writes=lacks_writes)
         if erase:
             logger.warning("%s is an old copy; its objects are erased and rebuilt from the other hosts", report.base)
             await backend.switch(self._state.store_name)
         if doubtful and self._state.lacks_disks:
-            await backend.recovery.data_lost(epoch)  # so that all shards are compared when the disks are back
+            # All shards are then compared when the disks are back.
+            await backend.recovery.data_lost(await self._last_served(report, epoch))
         elif doubtful and not report.empty:
             # Stale versions are used only where no other host has a live one.
             await backend.recovery.retire_all((await log.last_with_disks())[0] or 1)
         return None
+
+    async def _last_served(self, report: Report, epoch: int) -> int:
+        """The last epoch in which this node may have stored a change; ``epoch`` unless its own log tells.
+
+        A dead node counts as a member of the epochs that begin before it is dropped. Its lack of a shard may be the
+        only proof that an object did not change in them.
+        """
+        lacks_log = report.empty or report.former or self._reports.is_outdated(self._state.me.id, report)
+        if lacks_log or not self._state.thin:
+            return epoch
+        return (await self._membership.log.last_with_disks())[0] or epoch
 
     async def serving(self) -> None:
         report = self._generations.report()
