@@ -15,6 +15,7 @@ from sheepdog.client.management import Client
 from sheepdog.client.volume import VDI_STATE_VARIANT, Inode, Piece, Volume
 from sheepdog.daemon.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
+from sheepdog.management.errors import Unrestricted
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
 from sheepdog.testing.verifying.history import NEVER
@@ -270,7 +271,8 @@ class Operator:
         volume.fenced = NEVER
 
         def release():
-            self.call("detach", volume.volume, ELSEWHERE)
+            with suppress(Unrestricted):  # an earlier attempt has succeeded, and only its answer was lost
+                self.call("detach", volume.volume, ELSEWHERE)
             self.call("unrestrict", volume.volume)
 
         self.insist(f"unrestrict {volume.volume}", release)
