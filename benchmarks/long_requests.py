@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import cbor2
 
@@ -38,7 +38,7 @@ LIMIT_MS = 50
 VOLUMES = 1000
 SPARED = (Op.MAKE_FS, Op.SHUTDOWN, Op.KILL_NODE, Op.SET_LOGLEVEL, Op.MD_PLUG, Op.MD_UNPLUG, extensions.DRIVER_REPLACE)
 
-Requests: TypeAlias = Iterator[tuple[str, Callable[[], object]]]
+type Requests = Iterator[tuple[str, Callable[[], object]]]
 
 
 def watch(address: str, pid: int, longest_ns: Any) -> None:  # Any: a shared number

@@ -50,7 +50,7 @@ def main() -> int:
     arguments = parser.parse_args()
     venv.prepare_process()
     renewed = [f"--upgrade-package={name}" for name in arguments.names] or ([] if arguments.keep else ["--upgrade"])
-    oldest = ".".join(map(str, venv.PYTHON_MIN))
+    oldest = ".".join(map(str, venv.PYTHON_MIN_OF_CORE))
     # uv prefers the versions that its output file already has.
     command = [str(venv.ensure_uv()), "-m", "uv", "pip", "compile", "-", "--quiet", "--no-config", "--universal"]
     command += ["--python-version", oldest, "--no-header", "--no-annotate", "--output-file", str(venv.LOCK), *renewed]

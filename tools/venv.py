@@ -25,7 +25,9 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 VENV = CHECKOUT / ".venv"
 VENV_TOX = CHECKOUT / ".tox" / "runner"
 LOCK = CHECKOUT / "constraints.txt"
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 14)
+PYTHON_MIN_OF_CORE = (3, 11)  # Cinder imports core with its own Python
+PYTHON_OF_CONDA = CHECKOUT / ".tox" / "python"
 STANDARD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 UV_ENVIRONMENT = {"UV_NATIVE_TLS": "1", "UV_SYSTEM_CERTS": "1"}  # the system's certificates, by old and new name
 
@@ -43,11 +45,8 @@ def prepare_process() -> None:
         [part for part in known if part] + [part for part in STANDARD_PATH.split(":") if part not in known]
     )
     if sys.version_info < PYTHON_MIN:
-        for minor in range(14, PYTHON_MIN[1] - 1, -1):
-            newer = shutil.which(f"python3.{minor}")
-            if newer is not None:
-                os.execv(newer, [newer, *sys.argv])
-        sys.exit(f"Python {'.'.join(map(str, PYTHON_MIN))} or newer is needed; this is {sys.version.split()[0]}")
+        newer = _newer_python()
+        os.execv(newer, [newer, *getattr(sys, "orig_argv", ["", *sys.argv])[1:]])  # with -m, which argv lacks
 
 
 def packages() -> list[Path]:
@@ -102,6 +101,30 @@ def _own_python() -> str:
     return sys.executable or os.path.realpath("/proc/self/exe")  # without PATH, Python does not know its own name
 
 
+def _is_new_enough(python: str | Path) -> bool:
+    """Asks the interpreter, because pyenv has a program of that name also for a version that is not active."""
+    words = [str(python), "-c", f"import sys; sys.exit(sys.version_info < {PYTHON_MIN})"]
+    return shutil.which(python) is not None and subprocess.run(words, capture_output=True).returncode == 0
+
+
+def _newer_python() -> str:
+    """A Python that is new enough: one on the PATH, or else conda-forge's, which micromamba installs."""
+    own = str(PYTHON_OF_CONDA / "bin" / "python")
+    for name in (*(f"python3.{minor}" for minor in range(PYTHON_MIN[1], PYTHON_MIN[1] + 10)), own):
+        if _is_new_enough(name):
+            return str(shutil.which(name))
+    wanted = ".".join(map(str, PYTHON_MIN))
+    if shutil.which("micromamba"):
+        print(f"installing Python {wanted} into {os.path.relpath(PYTHON_OF_CONDA, CHECKOUT)}", flush=True)
+        words = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(PYTHON_OF_CONDA), "--override-channels"]
+        if subprocess.run([*words, "--channel", "conda-forge", f"python={wanted}"]).returncode == 0:
+            return own
+    sys.exit(
+        f"Python {wanted} or newer is needed; this is {sys.version.split()[0]}. "
+        f"Put python{wanted} on the PATH, or micromamba, which then installs it into this checkout."
+    )
+
+
 def _fastest_python() -> str:
     """The system's build of this version of Python if it can compile the C extensions, else the running one.
 
@@ -128,11 +151,11 @@ def _has(python: Path, module: str) -> bool:
 def _make(venv: Path) -> Path:
     """The directory is a virtual environment with pip or uv; returns its Python."""
     python = venv / "bin" / "python"
-    if _has(python, "uv") or _has(python, "pip"):
+    if _is_new_enough(python) and (_has(python, "uv") or _has(python, "pip")):
         return python
     tried = []
     for interpreter in dict.fromkeys([_own_python(), "/usr/bin/python3"]):
-        if not os.access(interpreter, os.X_OK):
+        if not _is_new_enough(interpreter):
             continue
         shutil.rmtree(venv, ignore_errors=True)
         done = subprocess.run([interpreter, "-m", "venv", str(venv)], capture_output=True, text=True, check=False)

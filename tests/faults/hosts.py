@@ -145,7 +145,7 @@ class Hosts:
     def runs(self, host: int) -> bool:
         try:
             state = Path(f"/proc/{self.pids[host]}/stat").read_text().rpartition(")")[2].split()[0]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False
         # The main thread can be a zombie while other threads still hold the lock and the ports.
         with suppress(FileNotFoundError, ProcessLookupError):

@@ -264,7 +264,7 @@ def backup_records(data):
         assert list(backup.read_backup(io.BytesIO(b"".join(backup.write_backup(records))).read)) == records
     try:
         fields = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     if isinstance(fields, dict):
         with suppress(Damaged):

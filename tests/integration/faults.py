@@ -299,7 +299,7 @@ def everybody_alone(scene: Scene) -> None:
 def _sees(cluster: SheepCluster, index: int) -> set[int]:
     try:
         return cluster.members(index)
-    except (SheepdogError, OSError):
+    except SheepdogError, OSError:
         return set()
 
 

@@ -54,7 +54,7 @@ def wait_status(cluster: SheepCluster, index: int, words: str) -> None:
     def says() -> bool:
         try:
             return words in status(cluster, index)
-        except (SheepdogError, OSError):
+        except SheepdogError, OSError:
             return False
 
     wait_until(says, f"sheep {index} to say {words!r}")

@@ -253,7 +253,7 @@ def wait_serving(cluster: SheepCluster, node: int) -> None:
         try:
             with cluster.connect(node) as connection:
                 admin.used_vids(connection.request)
-        except (SheepdogError, OSError):
+        except SheepdogError, OSError:
             return False
         return True
 

@@ -440,7 +440,8 @@ def test_distributions_are_alike():
     for path, project in distributions():
         name = path.name.replace("_", "-")
         assert project["name"] == f"sheepdog-{name}"
-        assert project["requires-python"] == ">=3.11" and project["license"] == "Apache-2.0"
+        assert project["requires-python"] == (">=3.11" if path.name == "core" else ">=3.14")
+        assert project["license"] == "Apache-2.0"
         package = "sheepdog" if path.name == "core" else f"sheepdog_{path.name}"
         assert (path / "src" / package / "py.typed").exists(), path
         for group, entries in project.get("entry-points", {}).items():

@@ -53,7 +53,9 @@ def test_drain_and_remove(monkeypatch, kind, weights):
             await site.command("remove", 0, via=1)
         await drain(site, 0)
         drained = [site.stored(number) for number in range(5)]
-        assert not drained[0] and site.replicas() == ALL and all(map(set.issubset, before[1:], drained[1:]))
+        assert (
+            not drained[0] and site.replicas() == ALL and all(map(set.issubset, before[1:], drained[1:], strict=False))
+        )
         assert await site.health() == {"10.0.0.1:7000 is drained, and stores nothing": 0}
 
         with pytest.raises(Refused, match="cannot remove itself"):

@@ -11,7 +11,6 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeAlias
 
 from sheepdog.client.connection import CertificateRefused, ConnectError, Connection, open_socket
 from sheepdog.errors import ConfigError, SheepdogError
@@ -23,7 +22,7 @@ VARIABLE = "SHEEPDOG_CERTIFICATE"
 AS_ROOT = "; run it as root, or name a certificate with --certificate FILE"
 PROBE_S = 2.0
 
-Connect: TypeAlias = Callable[[str], socket.socket]
+type Connect = Callable[[str], socket.socket]
 
 
 def certificate_path(certificate: str | None) -> str | None:

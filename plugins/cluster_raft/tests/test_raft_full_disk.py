@@ -77,7 +77,7 @@ def disk(request, tmp_path):
     try:
         for command in commands:
             subprocess.run(command, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         missing_service(f"{request.param} cannot be mounted here")
     disk = Disk(path, pytest.MonkeyPatch())
     yield disk

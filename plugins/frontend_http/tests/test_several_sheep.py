@@ -67,7 +67,7 @@ async def test_each_reader_sees_one_whole_version(sheep, whole, seed):
     async def tolerant(gateway):
         try:
             await client(gateway, 12)
-        except* (SheepdogError, Changed):
+        except* SheepdogError, Changed:
             assert gateway.hypervolumes.dead
 
     with anyio.fail_after(100):

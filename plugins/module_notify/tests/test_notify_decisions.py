@@ -137,7 +137,7 @@ def test_stories(phases, expected):
     """An event causes one message, its end another, and a planned reboot none."""
     sent, _ = titles(phases)
 
-    assert len(sent) == len(expected) and all(map(str.startswith, sent, expected)), sent
+    assert len(sent) == len(expected) and all(map(str.startswith, sent, expected, strict=False)), sent
 
 
 def test_a_new_sender_continues():

@@ -154,7 +154,7 @@ class Cluster:
             try:
                 if true():
                     return
-            except (subprocess.CalledProcessError, OSError):
+            except subprocess.CalledProcessError, OSError:
                 pass
             if time.monotonic() > end:
                 raise SystemExit(f"gave up waiting for {what}; see {self.root}")

@@ -12,6 +12,7 @@ import stat
 import subprocess
 import sys
 import tarfile
+from compression import zstd
 from contextlib import closing
 
 import pytest
@@ -82,20 +83,12 @@ def in_use(cluster: SheepCluster, name: str) -> list[int]:
         return [index for index, _ in opened.inode.map.items()]
 
 
-def zstd(data: bytes) -> bytes:
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-    return zstd.compress(data)
-
-
 PACKERS = {  # at their fastest levels
     "plain": bytes,
     "gzip": functools.partial(gzip.compress, compresslevel=1),
     "xz": functools.partial(lzma.compress, preset=0),
     "bzip2": functools.partial(bz2.compress, compresslevel=1),
-    "zstd": zstd,
+    "zstd": zstd.compress,
 }
 
 

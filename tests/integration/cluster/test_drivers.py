@@ -37,7 +37,7 @@ def serving(cluster, index):
     try:
         with cluster.connect(index, timeout_s=2.0) as connection:
             return connection.request(admin.OP_STAT_SHEEP, data_length=64).result == 0
-    except (SheepdogError, OSError):
+    except SheepdogError, OSError:
         return False
 
 

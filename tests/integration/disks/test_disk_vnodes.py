@@ -7,7 +7,6 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from builders import stores
@@ -25,7 +24,6 @@ from .test_disks import lose
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
-T = TypeVar("T")
 
 GiB = 1 << 30
 SIZES = ((512, 256), (256, 384), (1000, 2))  # GiB; of the disks of each sheep
@@ -86,7 +84,7 @@ def on_own_disks(cluster: SheepCluster) -> None:
                 assert shard.is_on(following(owners, oid)), f"{oid:016x} is at {shard.path}"
 
 
-def following(owners: dict[int, T], oid: int) -> T:
+def following[T](owners: dict[int, T], oid: int) -> T:
     """Who owns the first position at or after the object."""
     place = stores.next_position(stores.fnv(oid.to_bytes(8, "little")))
     return owners[min((at for at in owners if at >= place), default=min(owners))]

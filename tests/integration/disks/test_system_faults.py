@@ -93,7 +93,7 @@ class Scene:
         time.sleep(0.2)  # what follows from the fault may be on its way
         try:
             self._verify_all()
-        except (ClusterFailure, SheepdogError, OSError):
+        except ClusterFailure, SheepdogError, OSError:
             # The sheep may have ended, or be ending. In every other case the error stands.
             assert victim.process is not None
             with suppress(subprocess.TimeoutExpired):

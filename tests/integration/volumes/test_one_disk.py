@@ -127,7 +127,7 @@ class Everybody:
                             with life.guest.write(index * BLOCKS, BLOCKS * BLOCK, zeros=True):
                                 client.trim(index * 4 * MiB, 4 * MiB)
                         self.done["nbd"] += 1
-                except (NbdError, OSError):
+                except NbdError, OSError:
                     if not life.ending:
                         raise
 

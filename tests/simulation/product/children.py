@@ -55,7 +55,7 @@ class Child:
             self._questions.send(question)
             self._wait()
             return self._answers.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             stack = os.pread(self._stack, 1 << 20, 0).decode(errors="replace")
             raise ChildError(f"the simulation {self._failure}\n{stack}") from None
 

@@ -86,7 +86,7 @@ def _ask_local_sheep(name: str) -> str | None:
     try:
         host, port = local_sheep()
         return None if host is None else cluster_host(Session(host, port or DEFAULT_PORT, opener()), name)
-    except (ValueError, ConfigError):
+    except ValueError, ConfigError:
         return None
 
 

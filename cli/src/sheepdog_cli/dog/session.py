@@ -10,7 +10,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from sheepdog.client import admin
 from sheepdog.client.connection import (
@@ -27,8 +27,6 @@ from sheepdog.model.node import Node, VnodeMode
 from sheepdog.wire.results import Result
 from sheepdog.wire.results import describe as describe
 from sheepdog_cli.dog.terminal import cells, printable
-
-T = TypeVar("T")
 
 EXIT_SUCCESS = 0
 EXIT_FAILURE = 1
@@ -123,7 +121,7 @@ def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  
 
     try:
         found = cbor2.loads(body)
-    except (cbor2.CBORDecodeError, ValueError):
+    except cbor2.CBORDecodeError, ValueError:
         return None
     return found if isinstance(found, dict) else None
 
@@ -231,7 +229,7 @@ class Session:
         """
         return self._speak(None, lambda connection: connection.knows_extensions())
 
-    def _speak(self, node: Node | None, ask: Callable[[Connection], T]) -> T:
+    def _speak[T](self, node: Node | None, ask: Callable[[Connection], T]) -> T:
         address = self.address if node is None else format_address(node.id.host, node.id.port)
         if node is not None and not self._reached:
             self._reached = True

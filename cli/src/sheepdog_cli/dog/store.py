@@ -120,7 +120,7 @@ def list_store(
         rows.append((name_text(header.name), snapshot, tag or "-", size, f"{header.vdi_id:x}", copies, found))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print("  ".join(map(pad, row, widths)).rstrip())
+        print("  ".join(map(pad, row, widths, strict=False)).rstrip())
     for vid in unreadable:
         complain(f"the inode of the volume with the id {vid:x} cannot be read")
 

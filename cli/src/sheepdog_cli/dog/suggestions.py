@@ -55,7 +55,7 @@ def _volumes(ctx: Context) -> list[tuple[str, str]]:
                 header = InodeHeader.unpack(volume.read_object(connection.request, inode_oid(vid), FIELDS_BYTES))
                 if header.name:
                     found.append((os.fsdecode(header.name), os.fsdecode(header.tag)))
-    except (SheepdogError, OSError, ValueError, Quit):
+    except SheepdogError, OSError, ValueError, Quit:
         pass  # what was found so far is still right
     return found
 

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from sheepdog.client.jobs import JobReporter
 from sheepdog_cli.dog.output import Progress
@@ -14,8 +13,6 @@ from sheepdog_cli.dog.output import Progress
 WORKERS = 8
 SHOW_S = 0.2
 END_S = 2.0  # how long to wait for the other threads after an error
-
-T = TypeVar("T")
 
 
 class Meter:
@@ -51,7 +48,7 @@ class Meter:
         self._job.done = self._progress.total
 
 
-def side_by_side(pieces: Iterator[T], work: Callable[[T], None], meter: Meter, *, workers: int = WORKERS) -> None:
+def side_by_side[T](pieces: Iterator[T], work: Callable[[T], None], meter: Meter, *, workers: int = WORKERS) -> None:
     """Calls ``work`` for each piece, in several threads. Only one thread at a time advances ``pieces``.
 
     After an error or Ctrl-C no further piece is started, and the error is raised here.

@@ -449,7 +449,7 @@ def _literal(text: str) -> str | None:
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, text)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         return text
     return None

@@ -223,7 +223,7 @@ def _stderr_is_journal() -> bool:
     """systemd names the stream that it has connected to the journal in JOURNAL_STREAM."""
     try:
         status = os.fstat(sys.stderr.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 

@@ -46,6 +46,6 @@ def _is_typo(typed: str, command: str) -> bool:
     """Whether one letter is missing, extra or wrong, or two neighbours have changed places."""
     if len(command) < LETTERS_MIN:
         return False
-    same = len(list(takewhile(bool, map(eq, typed, command))))
+    same = len(list(takewhile(bool, map(eq, typed, command, strict=False))))
     ours, theirs = typed[same:], command[same:]
     return ours[1:] in (theirs, theirs[1:]) or ours == theirs[1:] or ours[1::-1] + ours[2:] == theirs

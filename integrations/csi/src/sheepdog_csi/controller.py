@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from grpc import StatusCode
 
@@ -18,8 +17,6 @@ from sheepdog_csi.calls import Refusal, Running, by_id, require
 from sheepdog_csi.parameters import is_in, parameters_of, size_in
 from sheepdog_csi.protocol import ControllerCapability, Message, Reply
 from sheepdog_csi.provisioning import CLONE_TAG, Provisioning, apply_settings
-
-T = TypeVar("T")
 
 
 class Controller:
@@ -150,7 +147,7 @@ class Controller:
         return {"available_capacity": space.with_redundancy(space.available_bytes, wanted.redundancy)}
 
 
-def page_for(request: Message, fetch: Callable[[str | None, int], Page[T]]) -> Page[T]:
+def page_for[T](request: Message, fetch: Callable[[str | None, int], Page[T]]) -> Page[T]:
     """The page that a request for a list asks for. Without ``max_entries``, it has all remaining items.
 
     :param fetch: returns a page, given the token and the number of items.

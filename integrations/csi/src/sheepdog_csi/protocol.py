@@ -8,12 +8,12 @@ compiler and works with every version of the protobuf library.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-Message: TypeAlias = Any  # the classes exist only at run time
-Reply: TypeAlias = dict[str, Any]  # Any: the value of a field; a dictionary stands for a message
+type Message = Any  # the classes exist only at run time
+type Reply = dict[str, Any]  # Any: the value of a field; a dictionary stands for a message
 
 PACKAGE = "csi.v1"
 

@@ -56,7 +56,7 @@ class Snapshots:
 
         try:
             page = page_for(request, fetch)
-        except (VdiNotFound, TagNotFound):
+        except VdiNotFound, TagNotFound:
             return {}
         found = [
             one for one in self._described(page.items) if request.source_volume_id in ("", one["source_volume_id"])

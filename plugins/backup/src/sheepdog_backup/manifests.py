@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sheepdog_backup.places import Missing
 from sheepdog_backup.vault import Damaged, Vault
@@ -25,8 +25,6 @@ BLOCK_BYTES_MAX = 4 << 20
 GROUP = 1024
 AT_ONCE = 16  # records that are read in parallel
 AHEAD = 1000  # records that are read ahead
-T = TypeVar("T")
-R = TypeVar("R")
 _RUN = "%Y%m%dT%H%M%S"
 
 
@@ -174,7 +172,7 @@ class Backup:
                 ],
                 {str(state): str(record) for state, record in fields.get("encryption", {}).items()},
             )
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             raise Damaged(f"{file} is damaged") from None
 
     @classmethod
@@ -218,7 +216,7 @@ def read_many(vault: Vault, files: Iterable[str]) -> Iterator[tuple[str, Backup 
     return ((file, found) for file, found in in_parallel(read, files) if found is not None)
 
 
-def in_parallel(work: Callable[[T], R], items: Iterable[T], ahead: int = AHEAD) -> Iterator[tuple[T, R]]:
+def in_parallel[T, R](work: Callable[[T], R], items: Iterable[T], ahead: int = AHEAD) -> Iterator[tuple[T, R]]:
     """Each item with the result of ``work``, in order. Threads compute at most ``ahead`` results in advance."""
     waiting = list(items)
     with ThreadPoolExecutor(AT_ONCE) as pool:

@@ -154,9 +154,9 @@ class Place:
         where = f"{self.shown.rstrip('/')}/{name}"
         try:
             yield
-        except (exceptions.NotFoundError, FileNotFoundError):
+        except exceptions.NotFoundError, FileNotFoundError:
             raise Missing(f"{where} is missing") from None
-        except (exceptions.AlreadyExistsError, exceptions.PreconditionError, FileExistsError):
+        except exceptions.AlreadyExistsError, exceptions.PreconditionError, FileExistsError:
             raise AlreadyThere(f"{where} exists already") from None
         except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
             raise ConfigError(f"{self.shown} denied access: {_reason(error)}") from None

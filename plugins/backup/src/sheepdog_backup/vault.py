@@ -79,7 +79,7 @@ class Vault:
             if not 0 <= zstandard.frame_content_size(packed) <= PLAIN_BYTES_MAX:
                 raise Damaged(f"{name} exceeds the maximum size of a repository file")
             return zstandard.ZstdDecompressor().decompress(packed)
-        except (InvalidTag, ValueError, zstandard.ZstdError):
+        except InvalidTag, ValueError, zstandard.ZstdError:
             raise Damaged(f"{name} is damaged") from None
 
     def _key(self, salt: bytes) -> bytes:
@@ -268,7 +268,7 @@ def _unlock(place: Place, identity: str, passphrase: bytes) -> tuple[str, bytes]
             return name, AESGCM(key).decrypt(_octets(fields["nonce"]), _octets(fields["secret"]), identity.encode())
         except InvalidTag:
             continue
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             damaged.append(name)
     if damaged:
         raise Damaged(f"{place.shown}: cannot read {' and '.join(damaged)}; the passphrase may belong to a damaged key")
@@ -297,5 +297,5 @@ def _octets(text: Any) -> bytes:  # Any: what JSON carries
     """:raises ConfigError: the text is not base64."""
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, TypeError, ValueError):
+    except binascii.Error, TypeError, ValueError:
         raise ConfigError("a key in the backup repository is damaged") from None

@@ -160,7 +160,7 @@ def _read(vault: Vault, run: str) -> Mark | None:
         return Mark(**vault.read_fields(_file(run)))
     except Missing:
         return None
-    except (Damaged, TypeError):
+    except Damaged, TypeError:
         return Mark("somebody", "", 0, -1, True)  # perhaps from another release; its liveness can still be checked
 
 

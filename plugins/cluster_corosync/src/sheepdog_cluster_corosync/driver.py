@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import anyio
 import anyio.abc
@@ -46,7 +46,7 @@ class Wire(Protocol):
     def close(self) -> None: ...
 
 
-Connect: TypeAlias = Callable[[CorosyncOptions, Callable[[Tidings], None]], Wire]
+type Connect = Callable[[CorosyncOptions, Callable[[Tidings], None]], Wire]
 """Joins the group, and passes its events to the callback."""
 
 

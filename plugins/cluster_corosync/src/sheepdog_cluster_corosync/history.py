@@ -265,7 +265,7 @@ class History:
             if mark != MARK or not isinstance(session, bytes):
                 raise ValueError("not ours")
             kind = Kind(kind)
-        except (cbor2.CBORDecodeError, TypeError, ValueError):
+        except cbor2.CBORDecodeError, TypeError, ValueError:
             self.foreign = True
             self._strangers.add(process)
             self._propose()

@@ -36,7 +36,7 @@ from ctypes import (
 )
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any
 
 PIECE_BYTES = 64 * 1024
 RETRY_S = 0.2  # between attempts to reach the daemon
@@ -52,7 +52,7 @@ MODEL_V1 = 1
 INITIAL_RING = 1
 CLONE_NEWNET = 0x40000000
 
-Process: TypeAlias = tuple[int, int]
+type Process = tuple[int, int]
 """Node id and process id."""
 
 
@@ -120,7 +120,7 @@ class Closed:
     """The last event: this process has left the group."""
 
 
-Tidings: TypeAlias = Up | Down | Members | Formed | Quorum | Heard | Closed
+type Tidings = Up | Down | Members | Formed | Quorum | Heard | Closed
 
 
 class _Trouble(Exception):

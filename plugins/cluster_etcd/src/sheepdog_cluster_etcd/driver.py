@@ -475,7 +475,7 @@ class EtcdSession(ServiceSession):
                         behind = 0
                         logger.info("the etcd watch of %s is silent; watching again", self._options.prefix)
                         self._arrive(self._watch, None)
-            except (Unanswered, SessionLost):
+            except Unanswered, SessionLost:
                 pass
             except ConfigError as error:
                 self.lose(str(error))
@@ -526,5 +526,5 @@ def _session_of(value: bytes) -> bytes:
     """The session in a member key's value; empty if this driver did not write it."""
     try:
         return bytes(cbor2.loads(value)[2])
-    except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError):
+    except cbor2.CBORDecodeError, TypeError, ValueError, IndexError:
         return b""

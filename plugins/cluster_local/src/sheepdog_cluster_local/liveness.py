@@ -45,7 +45,7 @@ def pid_started(pid: int) -> int | None:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             # the name in parentheses may hold blanks and parentheses
             state, *rest = file.read(4096).rpartition(b")")[2].split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if state in (b"Z", b"X") else int(rest[18])
 

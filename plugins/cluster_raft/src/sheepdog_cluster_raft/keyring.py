@@ -10,11 +10,9 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from sheepdog.api import ConfigError, read_secret, write_text
-
-T = TypeVar("T")
 
 OTHER = ".other"
 
@@ -58,7 +56,7 @@ class Keyring:
     def decrypt(self, token: bytes) -> bytes:
         return self._with_any(lambda fernet: bytes(fernet.decrypt(token)))
 
-    def _with_any(self, use: Callable[[Any], T]) -> T:  # Any: as above
+    def _with_any[T](self, use: Callable[[Any], T]) -> T:  # Any: as above
         from cryptography.fernet import InvalidToken
 
         for secret in self._secrets:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import pysyncobj.journal
 import pysyncobj.syncobj
@@ -49,7 +49,7 @@ __all__ = [
     "replicated",
 ]
 
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term; in the library's order
+type Entry = tuple[bytes, int, int]  # command, index, term; in the library's order
 
 SNAPSHOT_CHUNK_BYTES = 64 * 1024
 

@@ -65,7 +65,7 @@ def bind_address(address: str) -> str:
         ipaddress.ip_address(host)
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind((host, 0))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return f"{'::' if ':' in host else '0.0.0.0'}:{port}"
     return address
 

@@ -40,7 +40,7 @@ def voters_in(command: bytes) -> tuple[tuple[str, ...], int] | None:
         return None
     try:
         _, _, mark, addresses, before, *_ = cbor2.loads(call[1][0])
-    except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError):
+    except cbor2.CBORDecodeError, TypeError, ValueError, IndexError:
         return None
     if mark != MARK or not isinstance(addresses, list):  # another entry that contains the same text
         return None

@@ -146,7 +146,7 @@ class ZookeeperSession(ServiceSession):
             self.check_lost()
             try:
                 return await self._call(partial(start, *args, **options))
-            except (ConnectionLoss, OperationTimeoutError, SessionMovedError):
+            except ConnectionLoss, OperationTimeoutError, SessionMovedError:
                 await anyio.sleep(RETRY_DELAY_S)
             except (SessionExpiredError, ConnectionClosedError) as error:
                 self.lose("the zookeeper session expired")
@@ -244,7 +244,7 @@ class ZookeeperSession(ServiceSession):
                         f"seconds to join me again. ({self.me.id.text} is in use below {self._options.root})"
                     )
                 await self._insist(self._client.delete_async, self._member_path, stat.version)
-            except (NoNodeError, BadVersionError):
+            except NoNodeError, BadVersionError:
                 pass
         self.contact(asked_s)
 
@@ -330,7 +330,7 @@ class ZookeeperSession(ServiceSession):
     async def _content(self, path: str, result: Any) -> bytes:  # Any: kazoo is not typed
         try:
             content, _ = await self._call(lambda: result)
-        except (ConnectionLoss, OperationTimeoutError, SessionExpiredError, ConnectionClosedError):
+        except ConnectionLoss, OperationTimeoutError, SessionExpiredError, ConnectionClosedError:
             content, _ = await self._insist(self._client.get_async, path)
         return bytes(content)
 
@@ -362,7 +362,7 @@ class ZookeeperSession(ServiceSession):
                     answered = True
             except NoNodeError:
                 self.lose("this node's member znode is gone")
-            except (SessionExpiredError, ConnectionClosedError, AuthFailedError):
+            except SessionExpiredError, ConnectionClosedError, AuthFailedError:
                 self.lose("the zookeeper session expired")
             except KazooException as error:
                 logger.debug("zookeeper heartbeat: %r", error)
@@ -466,5 +466,5 @@ def _member_fields(content: bytes) -> tuple[bytes, int]:
     try:
         _, session, position = cbor2.loads(content)
         return bytes(session), int(position)
-    except (cbor2.CBORDecodeError, TypeError, ValueError):
+    except cbor2.CBORDecodeError, TypeError, ValueError:
         return b"", -1

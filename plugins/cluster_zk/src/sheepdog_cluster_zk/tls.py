@@ -49,6 +49,6 @@ def handshake_failure(options: ZookeeperOptions, context: ssl.SSLContext) -> str
                 stream.read(1)
         except ssl.SSLError as error:
             return f": the TLS handshake with {server} failed: {error}"
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return ""

@@ -15,7 +15,7 @@ import os
 import stat
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 import mfusepy
 
@@ -31,8 +31,6 @@ SEEK_DATA = 3
 BLOCK_BYTES = 4096
 PIECE_BYTES = 1 << 20  # the I/O size for programs that have no preference of their own
 THREADS_MAX = 10
-
-_Class = TypeVar("_Class")
 
 
 def _raising_errno(operation: Callable[..., object]) -> Callable[..., object]:
@@ -55,7 +53,7 @@ def _raising_errno(operation: Callable[..., object]) -> Callable[..., object]:
     return call
 
 
-def _with_errnos(operations: type[_Class]) -> type[_Class]:
+def _with_errnos[Class](operations: type[Class]) -> type[Class]:
     """Makes the public methods raise only ``OSError``. For any other error, mfusepy would answer ``EINVAL``."""
     for name, member in list(vars(operations).items()):
         if callable(member) and not name.startswith("_"):

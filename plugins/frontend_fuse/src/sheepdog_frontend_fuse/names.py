@@ -45,6 +45,6 @@ def find_snapshot(volumes: Volumes, file: str) -> VolumeSummary:
     if snapshot.isascii() and snapshot.isdecimal() and 0 < int(snapshot) < 1 << 32:
         try:
             return volumes.find(name, snapshot=int(snapshot))
-        except (TagNotFound, VdiNotFound):
+        except TagNotFound, VdiNotFound:
             pass  # then it may be a tag
     return volumes.find(name, snapshot=snapshot)

@@ -64,7 +64,7 @@ def parse(text: str) -> Options:
             attribute, read = _VALUES[name]
             try:
                 chosen[attribute] = read(value)
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 raise ConfigError(f"mount option {name!r} cannot be {value!r}") from None
         elif name in _VALUES:
             raise ConfigError(f"mount option {name!r} needs a value: {name}=...")

@@ -294,7 +294,7 @@ class Accounts:
         try:
             yield bucket
             visit = visit and not (await bucket.container.page()).hidden
-        except (Gone, VdiNotFound):
+        except Gone, VdiNotFound:
             if self._buckets.get(key) is bucket:
                 del self._buckets[key]
             raise NoContainer(name) from None

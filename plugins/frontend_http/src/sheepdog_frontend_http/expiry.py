@@ -71,7 +71,7 @@ class Expiry:
                 try:
                     async with self._accounts.bucket(account, name, visit=True) as bucket:
                         await self._apply(bucket)
-                except (NoAccount, NoContainer, _Outdated):
+                except NoAccount, NoContainer, _Outdated:
                     continue
                 except (SheepdogError, TimeoutError) as error:
                     logger.warning(

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, MutableMapping
 from datetime import UTC, datetime
 from email.utils import format_datetime, parsedate_to_datetime
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import anyio
 
 from sheepdog.api import Buffer
 
-Scope: TypeAlias = MutableMapping[str, Any]  # Any: as ASGI has it, also below
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
+type Scope = MutableMapping[str, Any]  # Any: as ASGI has it, also below
+type Message = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[Message]]
+type Send = Callable[[Message], Awaitable[None]]
 
 SILENCE_S = 60.0  # the timeout for a client that stalls in a request or a response
 DRAIN_S = 2.0  # for what is left of a body when its answer is ready
@@ -192,7 +192,7 @@ def parse_http_date(text: str) -> int | None:
     """Seconds since 1970, or ``None`` if the text is not a date."""
     try:
         found = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     if found.tzinfo is None:
         found = found.replace(tzinfo=UTC)

@@ -52,7 +52,7 @@ async def rules_of(accounts: Accounts, owners: Iterable[str], name: str) -> list
         try:
             async with accounts.bucket(account, name) as bucket:
                 stored = await bucket.records.read(RECORD)
-        except (NoAccount, NoContainer):
+        except NoAccount, NoContainer:
             continue
         return list(parse(stored, ROOT)) if stored else []
     return []

@@ -159,7 +159,7 @@ def _policy(text: str) -> tuple[float, list[tuple[str, str, str]]]:
     try:
         policy = json.loads(b64decode(text))
         expires, listed = parse_iso_date(policy["expiration"]), policy["conditions"]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise invalid from None
     if expires is None or not isinstance(listed, list):
         raise invalid

@@ -7,7 +7,7 @@ The keys of an onode's metadata are the headers of ``STORED``, and: ``user`` (us
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import parse_qsl
 from xml.etree.ElementTree import Element
 
@@ -15,7 +15,7 @@ from sheepdog_frontend_http.http import http_date
 from sheepdog_frontend_http.layout import METADATA_BYTES_MAX, Onode, pack_metadata
 from sheepdog_frontend_http.s3_errors import S3Error
 
-Metadata: TypeAlias = dict[str, Any]  # Any: what JSON carries
+type Metadata = dict[str, Any]  # Any: what JSON carries
 
 STORED: Final = (
     "content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires",

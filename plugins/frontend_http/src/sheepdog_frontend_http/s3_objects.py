@@ -177,7 +177,7 @@ async def delete_many(call: Call) -> None:
             errors[one] = error
         except VdiNotFound:
             raise  # the bucket is gone
-        except (SheepdogError, TimeoutError):
+        except SheepdogError, TimeoutError:
             errors[one] = S3Error("InternalError", "The cluster is temporarily unavailable: please try again")
 
     async with call.open() as bucket:

@@ -149,7 +149,7 @@ class Swift:
             return
         try:
             pages = await self._accounts.totals(account)
-        except (NoAccount, BadName):
+        except NoAccount, BadName:
             raise Refused(401 if request.method == "HEAD" else 404, "There is no such account") from None
         counts = [
             ("X-Account-Container-Count", str(len(pages))),

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TypeVar
 
 import anyio
 
 from sheepdog.api import HeldMap
-
-T = TypeVar("T")
 
 
 def check_held(map_: HeldMap) -> None:
@@ -33,7 +30,7 @@ def one_error() -> Iterator[None]:
         raise error from None
 
 
-async def for_each(items: Collection[T], work: Callable[[T], Awaitable[object]], at_once: int = 16) -> None:
+async def for_each[T](items: Collection[T], work: Callable[[T], Awaitable[object]], at_once: int = 16) -> None:
     """Runs ``work`` for every item, at most ``at_once`` at a time.
 
     After a failure no further item is started, and the first error is raised when the running ones have ended. They are

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers.expat import ExpatError, ParserCreate
 
@@ -12,7 +12,7 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog_frontend_http.s3_errors import S3Error
 
-Value: TypeAlias = "str | int | bool | Sequence[tuple[str, Value]]"
+type Value = str | int | bool | Sequence[tuple[str, Value]]
 
 NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
 DEPTH_MAX: Final = 16

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -21,8 +21,7 @@ COARSE: Final = tuple(range(6, 26, 2))  # for each volume: 64 us to 17 s, a buck
 LINES_AT_ONCE: Final = 200  # in one piece of the answer: about 2 ms of work
 SPACES_MAX: Final = 1000  # volumes whose space is exported, and as many snapshots
 
-T = TypeVar("T")
-VolumeLoad: TypeAlias = tuple[str, str, Load]
+type VolumeLoad = tuple[str, str, Load]
 """Label, kind and numbers."""
 
 
@@ -47,7 +46,7 @@ def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric
         yield _volume_counter("volume_requests_failed", "Failed requests to a volume.", some, "failed")
 
 
-def _pieces(volumes: Sequence[T], length: int) -> Iterator[Sequence[T]]:
+def _pieces[T](volumes: Sequence[T], length: int) -> Iterator[Sequence[T]]:
     """Splits the volumes into pieces. There is at least one, so that each metric is always present."""
     for start in range(0, len(volumes) or 1, length):
         yield volumes[start : start + length]
@@ -204,7 +203,7 @@ def text(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
-def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
+def labelled[T](volumes: Mapping[str, T]) -> dict[str, T]:
     """Keys the volumes by unique label values. With a duplicate, Prometheus would drop a sample or the scrape."""
     found: dict[str, T] = {}
     for name in sorted(volumes):

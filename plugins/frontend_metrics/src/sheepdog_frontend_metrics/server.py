@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import anyio
 from anyio.abc import TaskStatus
@@ -16,7 +16,7 @@ from sheepdog_frontend_metrics.health import HealthWatch
 
 logger = logging.getLogger(__name__)
 
-Message: TypeAlias = MutableMapping[str, Any]  # Any: as ASGI defines scopes and messages
+type Message = MutableMapping[str, Any]  # Any: as ASGI defines scopes and messages
 
 LIMITS: Final = HttpLimits(connections_max=16, head_bytes_max=16 * 1024)
 SPACE_WAIT_S: Final = 0.25  # the result of a longer measurement goes into the next scrape

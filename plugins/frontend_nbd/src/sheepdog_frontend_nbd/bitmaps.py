@@ -53,7 +53,7 @@ class Bitmaps:
                 continue
             try:
                 base = await open_snapshot(self._volumes, export.name, decode(query.removeprefix(PREFIX)), user=user)
-            except (TagNotFound, VdiNotFound, InvalidParameters):
+            except TagNotFound, VdiNotFound, InvalidParameters:
                 continue
             with anyio.CancelScope(shield=True):
                 await base.aclose()

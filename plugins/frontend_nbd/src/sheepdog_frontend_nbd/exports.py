@@ -81,7 +81,7 @@ async def open_requested(volumes: Volumes, name: str, *, read_only: bool, user: 
     """As ``open_export``, and whether the name had the suffix by which a client promises to reconnect."""
     try:
         return await open_export(volumes, name, read_only=read_only, user=user), False
-    except (VdiNotFound, TagNotFound, InvalidParameters):  # the suffix may make a name too long
+    except VdiNotFound, TagNotFound, InvalidParameters:  # the suffix may make a name too long
         if not name.endswith(RECONNECT):
             raise
     return await open_export(volumes, name.removesuffix(RECONNECT), read_only=read_only, user=user), True
@@ -108,6 +108,6 @@ async def open_snapshot(volumes: Volumes, name: str, snapshot: str, *, user: str
     if snapshot.isascii() and snapshot.isdecimal() and 0 < int(snapshot) < 1 << 32:
         try:
             return await volumes.open(name, snapshot=int(snapshot), user=user)
-        except (TagNotFound, VdiNotFound):
+        except TagNotFound, VdiNotFound:
             pass  # then it may be a tag
     return await volumes.open(name, snapshot=snapshot, user=user)

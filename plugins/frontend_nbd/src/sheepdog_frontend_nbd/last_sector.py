@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from sheepdog.api import Buffer, Done, GrowingVolume, InvalidParameters, SheepdogError, Volume, VolumeInfo
 
@@ -19,8 +19,8 @@ logger = logging.getLogger(__name__)
 
 SECTOR_BYTES = 512
 
-Resize: TypeAlias = Callable[[str, int], Awaitable[object]]  # as ``Management.resize_volume``
-Spawn: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: what a coroutine yields
+type Resize = Callable[[str, int], Awaitable[object]]  # as ``Management.resize_volume``
+type Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: what a coroutine yields
 
 
 def _rounded(size_bytes: int) -> int:

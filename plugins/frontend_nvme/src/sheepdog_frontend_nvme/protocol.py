@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from struct import Struct
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 KiB = 1024
 
@@ -93,7 +93,7 @@ class Status(IntEnum):
 
 
 ENTRY = Struct("<BBHI16xQI3xBQII8x")
-Entry: TypeAlias = tuple[int, int, int, int, int, int, int, int, int, int]
+type Entry = tuple[int, int, int, int, int, int, int, int, int, int]
 """A submission queue entry as ``ENTRY`` unpacks it. The data path uses it in place of ``Command``."""
 
 

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from sheepdog.api import Buffer, Channel
 from sheepdog_frontend_nvme.pdus import Decoder, Encoder, Fatal, Violation, termination
@@ -33,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 _FUSED = 0x03  # in the flags of a command
 
-Execute: TypeAlias = Callable[["Queue", Entry, "bytes | bytearray"], None]
+type Execute = Callable[[Queue, Entry, bytes | bytearray], None]
 """Executes a command with its data. It calls ``Queue.complete`` now or later, or raises ``Refusal``."""
 
 

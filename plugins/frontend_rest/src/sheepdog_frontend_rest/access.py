@@ -127,7 +127,7 @@ def _has_half_a_character(body: bytearray) -> bool:
         json.dumps(json.loads(body), ensure_ascii=False).encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
         return True
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass  # the framework answers
     return False
 

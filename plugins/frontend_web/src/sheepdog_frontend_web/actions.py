@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from sheepdog.api import InvalidParameters, Orders, RequestError, VolumeInfo, format_size, volume_bytes
 from sheepdog_frontend_web.http import number, quoted, unquoted
 from sheepdog_frontend_web.names import shown, typed_as
 from sheepdog_frontend_web.works import Outcome
 
-Form: TypeAlias = Mapping[str, str]
+type Form = Mapping[str, str]
 
 
 def page_of(name: str) -> str:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 import anyio
 import anyio.abc
@@ -30,7 +30,7 @@ PATIENCE_S: Final = 2.0  # how long a page waits for a new list
 SPACE_WAIT_S: Final = 0.5  # the result of a longer measurement goes into the next list
 
 
-Loads: TypeAlias = Mapping[str, Mapping[str, Load]]  # by member and kind
+type Loads = Mapping[str, Mapping[str, Load]]  # by member and kind
 
 
 @dataclass(frozen=True, slots=True)

@@ -176,7 +176,7 @@ def list_mappings(as_json: Json = False) -> None:
     rows = [("Link", "Device", "Size", "Mode", "Persistent", "State", "Volume"), *map(_row, found)]
     widths = [max(len(os.fsencode(cell)) for cell in column) for column in zip(*rows, strict=True)]
     for row in rows:
-        sys.stdout.write("  ".join(map(pad, row, widths)).rstrip() + "\n")
+        sys.stdout.write("  ".join(map(pad, row, widths, strict=False)).rstrip() + "\n")
     for mapped in found:
         if mapped.status.state is not State.CONNECTED:
             sys.stdout.write(f"{mapped.link}: {inert(mapped.status.reason)}\n")

@@ -212,7 +212,7 @@ class Records:
             with open(f"{self.run}/{name}.status", encoding="utf-8") as file:
                 fields = json.load(file)
             return Status(State(fields["state"]), fields["volume"], fields["reason"], fields["pid"])
-        except (FileNotFoundError, ValueError, KeyError):
+        except FileNotFoundError, ValueError, KeyError:
             return None
 
     def report(self, name: str, status: Status) -> None:

@@ -81,5 +81,5 @@ def unpack_note(text: str) -> Note | None:
             str(fields["source"]), float(fields["until"]), str(fields["arriving"]), str(fields.get("ground", "")),
             int(fields["vid"]), bool(fields.get("promoting")),
         )  # fmt: skip
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None

@@ -102,7 +102,7 @@ def list_targets(session: Session, as_json: Json = False) -> None:
         rows.append((target["name"], target["service"], f"{target['after']} s", last))
     widths = [max(len(row[column]) for row in rows) + 2 for column in range(3)]
     for *cells, last in rows:
-        sys.stdout.write("".join(map(pad, cells, widths)) + last + "\n")
+        sys.stdout.write("".join(map(pad, cells, widths, strict=False)) + last + "\n")
 
 
 @app.command("test")

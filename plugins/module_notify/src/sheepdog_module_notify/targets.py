@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field
-from typing import TypeVar
 
 from sheepdog.modules import ModuleContext, TextFormat, TextTable
 from sheepdog_module_notify.decisions import Told
-
-R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +30,7 @@ class Target:
         try:
             row = json.loads(text)
             return cls(str(row["id"]), str(row["service"]), int(row["after_s"]), Told.unpack(row["told"]))
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             return None
 
 
@@ -63,6 +60,6 @@ class Targets:
         """The nodes that an operator has stopped, and that have not served since."""
         return list(self._read(self.stops))
 
-    def _read(self, table: TextTable[R]) -> dict[str, R]:
+    def _read[R](self, table: TextTable[R]) -> dict[str, R]:
         rows = table.items() if self.has_served() else table.stored()
         return {key.decode(errors="replace"): record for key, record in sorted(rows, key=lambda row: row[0])}

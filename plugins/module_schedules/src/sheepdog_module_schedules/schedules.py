@@ -10,7 +10,6 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import count, islice
-from typing import TypeAlias
 from zlib import crc32
 
 import anyio
@@ -60,9 +59,9 @@ FAILING_MAX = 20  # schedules in one health report
 SCHEDULES = TextFormat(Schedule.pack, schedule_rules.unpack_schedule)
 RUNS = TextFormat(Run.pack, schedule_rules.unpack_run)
 
-Key: TypeAlias = tuple[str, bytes]  # subject and name of the setting
+type Key = tuple[str, bytes]  # subject and name of the setting
 
-Step: TypeAlias = Callable[[Progress], Awaitable[Outcome | None]]
+type Step = Callable[[Progress], Awaitable[Outcome | None]]
 
 
 def _work(name: bytes) -> Work:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Sequence
 from operator import eq, mul
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from sheepdog_store_packs import reading, writing
 from sheepdog_store_packs.changes import BlockChange, Kind
@@ -33,7 +33,7 @@ PART_BYTES = 1 << 20  # compared at once
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 _ZERO_PART = bytes(PART_BYTES)
 
-Relatives: TypeAlias = Sequence[Relative]
+type Relatives = Sequence[Relative]
 
 
 class Content(NamedTuple):
@@ -232,13 +232,13 @@ class _Builder:
         """
         relative, disk = other.layout, self._disk
         theirs = relative.layers[first : first + len(blocks)]
-        common = bytes(map(mul, wanted, theirs))
+        common = bytes(map(mul, wanted, theirs, strict=False))
         if not any(marked_runs(common)):
             return
         known = reading.checksums(disk, relative, first, first + len(blocks))
         assert known is not None, "a read that waits has a result"
         if are_known(known):
-            common = bytes(map(mul, common, map(eq, found, known)))
+            common = bytes(map(mul, common, map(eq, found, known, strict=False), strict=False))
         for begin, end in marked_runs(common):
             stored = bytearray(sum(map(len, blocks[begin:end])))
             try:

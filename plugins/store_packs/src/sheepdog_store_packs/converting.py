@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, filterfalse
-from typing import TypeVar
 
 from sheepdog.api import (
     Allocation,
@@ -38,8 +37,6 @@ from sheepdog_store_packs.listings import KeyList
 from sheepdog_store_packs.reads import name_of_version
 from sheepdog_store_packs.store import PackedStore
 
-T = TypeVar("T")
-
 NO_CONTENT = 1  # a checksum that stands for none
 
 
@@ -63,7 +60,7 @@ class ConvertingStore(PackedStore):
     def _is_packed(self, key: ShardKey, epoch: int | None = None) -> bool:
         return self._disks.find(name_of_version(key, epoch)) is not None
 
-    def _either(self, packed: Callable[..., T], file: Callable[..., T], *arguments: object, **options: object) -> T:
+    def _either[T](self, packed: Callable[..., T], file: Callable[..., T], *arguments: object, **options: object) -> T:
         """Calls ``packed``, and ``file`` if the packs lack the shard. Repeats that after a concurrent move."""
         while True:
             moves = self._disks.moves

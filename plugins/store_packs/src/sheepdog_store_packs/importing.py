@@ -18,7 +18,6 @@ from array import array
 from collections.abc import Callable
 from contextlib import closing, suppress
 from struct import Struct
-from typing import TypeAlias
 
 from sheepdog.api import ShardKey, file_io, remove_path
 from sheepdog_store_packs.constants import FILE_MODE
@@ -34,7 +33,7 @@ FILE, END_FILE = "sums.db", "sums.end"
 OUTDATED = 1 << 48  # more drops than a database ever has
 IMPORTED_MAX = 100_000  # shards that are remembered, so that their next request need not check again
 
-SavedChecksums: TypeAlias = Callable[[ShardKey, int | None, bytes | None], "array[int] | None"]
+type SavedChecksums = Callable[[ShardKey, int | None, bytes | None], array[int] | None]
 
 _END = Struct("<qq")
 

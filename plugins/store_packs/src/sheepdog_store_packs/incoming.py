@@ -6,14 +6,14 @@ import tempfile
 import threading
 from array import array
 from collections.abc import Callable, Iterator
-from typing import IO, TypeAlias
+from typing import IO
 
 from sheepdog.api import Buffer, Disk, Incoming, ObjectStore, ShardKey, file_io
 from sheepdog_store_packs.building import PART_BYTES
 
 MEMORY_BYTES_MAX = 16 << 20  # of a shard whose pieces wait in memory; those of a larger one wait in a file
 
-Pieces: TypeAlias = Callable[[], Iterator[tuple[int, memoryview]]]
+type Pieces = Callable[[], Iterator[tuple[int, memoryview]]]
 
 
 class IncomingShard(Incoming):

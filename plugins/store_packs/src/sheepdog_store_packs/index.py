@@ -13,7 +13,7 @@ import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, starmap
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from sheepdog.api import (
     INDEX_MASK,
@@ -34,8 +34,7 @@ from sheepdog_store_packs.inspection import ERRORS, Inspection
 from sheepdog_store_packs.layout import LIVE, Name, Row
 from sheepdog_store_packs.records import NAME, ROW, Pack, Slot, State, columns, name_of, numbers_record
 
-T = TypeVar("T")
-Columns: TypeAlias = tuple[int, int, int, int]  # as ``records.columns`` returns them
+type Columns = tuple[int, int, int, int]  # as ``records.columns`` returns them
 
 FILE = "index.db"
 LOG, SHARED_MEMORY = "-wal", "-shm"  # suffixes of SQLite's files; only earlier releases made the second
@@ -328,7 +327,7 @@ class Index:
                 if values[3] == LIVE:
                     found.append(self._shard((*values, *blobs, checksum)))
                 last = max(last, rowid)
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise self.damaged("a number is none") from None
         if text and last <= after:
             raise self.damaged("its rows are out of order")
@@ -466,7 +465,7 @@ class Index:
             self._writer.execute(sql.format(marks), values)
 
 
-def _in_parts(rows: Sequence[tuple[T, ...]], count: int = ROWS_AT_ONCE) -> Iterator[tuple[str, list[T]]]:
+def _in_parts[T](rows: Sequence[tuple[T, ...]], count: int = ROWS_AT_ONCE) -> Iterator[tuple[str, list[T]]]:
     """The placeholders and the values for each statement."""
     for first in range(0, len(rows), count):
         some = rows[first : first + count]

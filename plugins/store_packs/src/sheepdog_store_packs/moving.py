@@ -38,7 +38,7 @@ def move(disk: PackDisk, members: Mapping[Name, Layout], source: Layout) -> bool
         for name in members:
             disk.complete_writes(name.oid)
         slot = _copy(disk, oid, source) if source.used else 0
-    except (StoreFull, reading.BadBlock):
+    except StoreFull, reading.BadBlock:
         return False
     moved = {name: _redirected(layout, source, slot) for name, layout in members.items()}
     with disk.lock:

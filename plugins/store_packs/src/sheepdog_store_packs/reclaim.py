@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
 
 from sheepdog_store_packs.constants import block_count
 from sheepdog_store_packs.disk import PackDisk
@@ -41,7 +40,7 @@ SOON_MAX = 64  # families that wait for a shared commit
 STEP_FAMILIES = 512  # that one step frees; a file system that discards takes up to a millisecond for each
 POSTPONE_ROOM_BYTES = 16 << 30  # with less free space, every removal frees its own at once
 
-Choice: TypeAlias = Callable[[Mapping[Name, Layout]], Layout | None]
+type Choice = Callable[[Mapping[Name, Layout]], Layout | None]
 """From the members of a family to the source of a ``move``, if any."""
 
 

@@ -111,7 +111,7 @@ def read_shard(record: Sequence[Any]) -> tuple[Name, Row] | None:  # Any: as abo
     try:
         if _shard_checksum(record) != record[12]:
             return None
-    except (struct.error, TypeError):
+    except struct.error, TypeError:
         return None
     return name_of(*record[:4]), Row._make(record[4:12])
 
@@ -143,5 +143,5 @@ def is_intact(record: Sequence[Any]) -> bool:  # Any: as above
     """Whether ``numbers_record`` has made this row."""
     try:
         return numbers_record(*record[:-1])[-1] == int(record[-1])
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return False

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from sheepdog.api import INDEX_MASK, is_data, vid_of
 from sheepdog_store_packs.disk import PackDisk
@@ -21,7 +21,7 @@ FURTHER_MAX = 24
 """Among those that share most, and again among the newest. A shard then misses its only match only if so many others
 have arrived between the two, which bounds the waste at about 4 %."""
 
-Candidates: TypeAlias = dict[Name, tuple[int, int]]  # the number of shared blocks and the serial of each
+type Candidates = dict[Name, tuple[int, int]]  # the number of shared blocks and the serial of each
 
 
 class Relative(NamedTuple):

@@ -10,7 +10,6 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of
@@ -18,7 +17,7 @@ from sheepdog_store_packs.constants import BLOCK_BYTES, block_count
 from sheepdog_store_packs.layout import LIVE, runs_of
 from sheepdog_store_packs.log_format import Record
 
-Stored: TypeAlias = Callable[[int, int], tuple[memoryview, "array[int]"]]
+type Stored = Callable[[int, int], tuple[memoryview, array[int]]]
 """From an address and a length to the bytes in the pack and the checksums in its side file."""
 
 

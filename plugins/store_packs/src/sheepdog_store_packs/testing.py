@@ -107,7 +107,7 @@ def packed_shards(disk: Path) -> list[PackedShard]:
             with _copy_of(directory / index.FILE) as copy, closing(sqlite3.connect(copy)) as connection:
                 connection.execute("PRAGMA synchronous = OFF")
                 rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
-        except (OSError, sqlite3.DatabaseError):
+        except OSError, sqlite3.DatabaseError:
             return []  # there is no index, or it is just being created or wiped
         if not log.damage or log.damage == log_format.read_log(str(directory)).damage:
             break  # otherwise the sheep has just written to the log

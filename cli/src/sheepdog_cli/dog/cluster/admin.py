@@ -70,5 +70,5 @@ def disable(session: Session) -> None:
 def _request(session: Session, opcode: int, failure: str | None = None) -> None:
     try:
         session.simple(opcode)
-    except (RequestError, TransportError):
+    except RequestError, TransportError:
         fail(failure)

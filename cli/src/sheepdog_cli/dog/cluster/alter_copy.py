@@ -26,7 +26,7 @@ def alter_copy(session: Session, redundancy: DefaultCopies = None, force: Force 
     failure = "Changing the cluster's redundancy level failure."
     try:
         result, newest = admin.newest_epoch(session.call)
-    except (TransportError, ProtocolError):
+    except TransportError, ProtocolError:
         fail(failure)
     if result != Result.SUCCESS or newest is None:
         fail(f"Response's result: {describe(result)}")

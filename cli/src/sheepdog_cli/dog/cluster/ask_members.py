@@ -52,7 +52,7 @@ def _ask(session: Session, details: Detail, name: str) -> Member:
             arrived = time.time()
     except CertificateRefused as error:
         return Member(name, {} if error.ours else None, why=str(error).partition(f"{name}: ")[2])
-    except (TransportError, ProtocolError):
+    except TransportError, ProtocolError:
         return Member(name, None)
     health = decode_map(response.body) if response.result == Result.SUCCESS else None
     if health is None:

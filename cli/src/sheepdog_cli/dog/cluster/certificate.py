@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option, Typer
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 DAYS_MAX = 7300
 _BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----", re.DOTALL)
 
-Files: TypeAlias = tuple[str, str | None, str | None]
+type Files = tuple[str, str | None, str | None]
 """The paths of the certificate, key and authority. A part that is ``None`` is in the certificate's file."""
 
 app = Typer(

@@ -124,7 +124,7 @@ def _learn(session: Session) -> Facts:
         if worth_counting(members):
             with suppress(SheepTooOld):
                 facts.census = management.cluster(session).census("none")
-    except (TransportError, RequestError, Quit):
+    except TransportError, RequestError, Quit:
         return _without_volumes(session)
     if any(member.health and member.health["recovery"]["active"] for member in members):
         time.sleep(max(0.0, SPEED_S - (time.monotonic() - started)))

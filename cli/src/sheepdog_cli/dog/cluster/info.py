@@ -37,7 +37,7 @@ def info(
     try:
         slots = len(session.nodes)
         stat = admin.epoch_log(session.call, epoch=session.epoch, node_slots=slots, mode=session.mode)
-    except (TransportError, RequestError):
+    except TransportError, RequestError:
         raise Quit(EXIT_SYSTEM) from None
     newest = stat.entries[0] if stat.entries else None
     if stat.result == Result.SUCCESS:

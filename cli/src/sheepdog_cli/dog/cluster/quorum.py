@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 from typer import Option, Typer
 
@@ -28,7 +28,7 @@ from sheepdog_cli.sheep.setup.voters import balance
 JOIN_S = 90.0
 POLL_S = 0.5
 
-Answer: TypeAlias = dict[str, Any]  # Any: what the command ``quorum`` returns
+type Answer = dict[str, Any]  # Any: what the command ``quorum`` returns
 
 app = Typer()
 
@@ -70,7 +70,7 @@ def _ask(session: Session, node: str, command: commands.Quorum | commands.Restor
     try:
         with member_connection(session, node) as connection:
             return Client(connection.request).send_command(command)
-    except (TransportError, ProtocolError):
+    except TransportError, ProtocolError:
         return None
     except SheepTooOld:
         raise ConfigError(f"{node} runs an older release; upgrade it first") from None

@@ -91,7 +91,7 @@ def save(session: Session, path: File, force: Force = False, as_json: Json = Fal
     if as_json:
         print_json(dict(zip(("tokens", "attachments", "schedules"), counts, strict=True)))
         return
-    tokens, volumes, schedules = map(plural, counts, ("token", "volume", "schedule"))
+    tokens, volumes, schedules = map(plural, counts, ("token", "volume", "schedule"), strict=False)
     sys.stdout.write(f"Saved {tokens}, the attachments of {volumes}, and {schedules} in {as_text(path)}.\n")
     advise("Keep the file private: it has the hashes of the tokens, and a restore grants the access that it lists.")
 
@@ -155,7 +155,7 @@ def _restore_attachments(session: Session, saved: Saved, *, dry_run: bool, quiet
                 yield Outcome("attachments", name, _attach(session, saved, name, dry_run=dry_run))
             except VdiNotFound:
                 yield Outcome("attachments", name, NO_VOLUME)
-            except (TransportError, ProtocolError):
+            except TransportError, ProtocolError:
                 raise
             except SheepdogError as error:
                 yield Outcome("attachments", name, FAILED, str(error))

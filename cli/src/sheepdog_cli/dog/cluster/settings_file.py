@@ -100,7 +100,7 @@ def read(path: str) -> Saved:
         for name, fields in document.get(place, {}).items():
             place = f"{name!r:.80} in tenants"
             saved.tenants[name] = _checked_tenant(saved.attachments[name], fields)
-    except (SheepdogError, ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError):
+    except SheepdogError, ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError:
         raise ConfigError(f"{path} is damaged at {place}; correct that, or use an earlier copy") from None
     return saved
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import Any, BinaryIO
 
 from sheepdog_cli.dog.images.streams import CannotRead, Stream
 
-MODULES = {"gzip": "gzip", "xz": "lzma", "bzip2": "bz2", "zstd": "zstd"}  # by the name of the format
+MODULES = {"gzip": "gzip", "xz": "lzma", "bzip2": "bz2", "zstd": "compression.zstd"}  # by the name of the format
 
 
 def packing(name: str, file: BinaryIO) -> Any:  # Any: a file-like object
@@ -24,16 +23,8 @@ def unpacked(name: str, stream: Stream) -> Stream:
     return Stream(_Unpacked(name, stream))
 
 
-def _zstd() -> Any:  # Any: the module, which has another name in Python 3.14
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-    return zstd
-
-
 def _open(name: str, file: Any, mode: str) -> Any:  # Any: the libraries want a whole file, and only read or write
-    module = _zstd() if name == "zstd" else import_module(MODULES[name])  # a Python may lack some of them
+    module = import_module(MODULES[name])  # a Python may lack some of them
     if name == "gzip":
         return module.GzipFile(filename="", fileobj=file, mode=mode, compresslevel=6)
     return module.open(file, mode)

@@ -6,7 +6,7 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from sheepdog.model.sizes import format_bytes
 from sheepdog_cli.dog.live.sampling import Sample
@@ -14,8 +14,8 @@ from sheepdog_cli.dog.live.sampling import Sample
 KINDS = ("read", "write", "discard")
 TAIL = 0.99
 
-Counters: TypeAlias = Mapping[str, Sequence[Any]]  # by kind: histogram, seconds, bytes, failed. Any: CBOR
-Report: TypeAlias = Mapping[str, Any]  # Any: as above
+type Counters = Mapping[str, Sequence[Any]]  # by kind: histogram, seconds, bytes, failed. Any: CBOR
+type Report = Mapping[str, Any]  # Any: as above
 
 
 @dataclass(slots=True)

@@ -36,7 +36,7 @@ def info(session: Session, raw: Raw = False, as_json: Json = False) -> None:
     for node in session.nodes:
         try:
             space = admin.node_space(session.simple(Op.STAT_SHEEP, node=node))
-        except (RequestError, TransportError):
+        except RequestError, TransportError:
             continue
         if as_json:
             documents.append(

@@ -44,7 +44,7 @@ def kill(
         _check(session, node)
     try:
         session.simple(Op.KILL_NODE, node=node)
-    except (RequestError, TransportError):
+    except RequestError, TransportError:
         fail("Failed to execute request")
 
 

@@ -157,7 +157,7 @@ def object_location(
             raw = source.read()
         record = EpochRecord.unpack(raw, mode_of_records(split_classes(raw)[0][:-TIME_BYTES]))
         nodes = Placing().nodes_of(Ring(record.nodes), oid, 1)
-    except (OSError, SheepdogError):
+    except OSError, SheepdogError:
         nodes = ()
     if not nodes:
         fail(f"failed to construct vnode info from epoch file {path}", EXIT_SYSTEM)

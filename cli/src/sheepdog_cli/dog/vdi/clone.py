@@ -140,7 +140,7 @@ def _copy(session: Session, source: volume.Inode, target: str, disk_class: str |
             _fill(session, source, vid, holes=prealloc)
             if claim is not None:
                 _complete(session, source, claim, target)
-    except (Quit, KeyboardInterrupt):
+    except Quit, KeyboardInterrupt:
         _remove(session, target, vid)
         raise
     return vid
@@ -184,7 +184,7 @@ def _remove(session: Session, target: str, vid: int) -> None:
             cluster(session).send_command(commands.Delete(name=name_bytes(target), vid=vid))
         except SheepTooOld:
             delete(session, target)
-    except (Quit, SheepdogError):
+    except Quit, SheepdogError:
         complain(f"{target} is incomplete and could not be removed")
 
 

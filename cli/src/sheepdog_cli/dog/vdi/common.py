@@ -113,7 +113,7 @@ def as_tag(session: Session, name: str, selector: Selector, error: SheepdogError
         return None
     try:
         volume.find_vdi(session.call, name_bytes(name), tag=selector.digits)
-    except (RequestError, TransportError):
+    except RequestError, TransportError:
         return None
     return Selector(tag=selector.digits)
 

@@ -234,7 +234,7 @@ class _Import:
         try:
             Client(self._volumes.call).send_command(commands.Delete(name=self._name, force=True, vid=self._ours))
             complain(f"VDI {self._shown} was incomplete and has been deleted")
-        except (SheepdogError, KeyboardInterrupt):
+        except SheepdogError, KeyboardInterrupt:
             complain(f"VDI {self._shown} is incomplete and could not be deleted")
 
     # ---- the content

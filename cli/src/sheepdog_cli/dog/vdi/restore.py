@@ -146,7 +146,7 @@ def _restore(
             back = f"dog vdi rollback -s {resume.snap_id if resume else base.header.snap_id} {shlex.quote(shown)}"
             name.close(made, f"{STREAM_RESTORE}; if that was interrupted, this brings the volume back: {back}")
         _apply(session, base, made, read)
-    except (Quit, KeyboardInterrupt):
+    except Quit, KeyboardInterrupt:
         name.check()
         _undo(session, shown, like, resume_vid, saved, pace=pace)
         raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from sheepdog.client import admin, placing
 from sheepdog.model.sizes import format_bytes
@@ -17,7 +17,7 @@ WAIT_MS = 10_000
 TERMINAL_WAIT_MS = 3000
 UNKNOWN = (None, None, None, None)  # name, snapshot id, real bytes, exclusive bytes
 
-Spaces: TypeAlias = Mapping[int, Sequence[Any]]  # by vid, such rows. Any: what CBOR carries
+type Spaces = Mapping[int, Sequence[Any]]  # by vid, such rows. Any: what CBOR carries
 
 
 def add_space(session: Session, documents: Sequence[dict[str, object]]) -> None:

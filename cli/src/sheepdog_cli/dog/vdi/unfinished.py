@@ -62,7 +62,7 @@ def known_of(call: Call, name: bytes) -> Incomplete:
     try:
         image, identity, began = json.loads(details)
         note = Note(str(image), str(identity), float(began))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         note = None
     return Incomplete(version, why, note)
 

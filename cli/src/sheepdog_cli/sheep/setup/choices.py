@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.daemon.storage.disk_classes import DEVICES, class_of_disk, device_kind
@@ -31,7 +30,6 @@ This host has several fast disks and enough cores. One node serves all its guest
 each disk gets a node, and the volumes are spread over them. That pays only if many busy guests fill that core,
 because each request then costs two to four times the CPU time. It can be chosen only now.
 """
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -55,7 +53,7 @@ class Given:
             raise ConfigError(f"invalid --{name} '{text}': a number from {least} to {most} is expected")
         return number
 
-    def or_ask(self, name: str, questions: Questions, question: str, default: str, take: Callable[[str], T]) -> T:
+    def or_ask[T](self, name: str, questions: Questions, question: str, default: str, take: Callable[[str], T]) -> T:
         """What ``take`` makes of the option, or else of the answer to the question."""
         if name in self.values:
             return take(self.values[name])

@@ -63,7 +63,7 @@ def parse(words: Sequence[str], own: str, earlier: Mapping[str, str]) -> dict[st
 def _address(text: str) -> str:
     try:
         return str(ipaddress.ip_address(host_address(text.strip("[]"))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise ConfigError(f"'{text}' is not an address or a resolvable host name; write NEW or OLD=NEW") from None
 
 
@@ -102,6 +102,6 @@ def edited(text: str, moves: Mapping[str, str], settings: Mapping[str, object]) 
 def _replaced(found: re.Match[str], moves: Mapping[str, str]) -> str:
     try:
         new = moves[str(ipaddress.ip_address(found[0].strip("[]")))]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return found[0]
     return f"[{new}]" if ":" in new and found.string[found.end() :].startswith(":") else new

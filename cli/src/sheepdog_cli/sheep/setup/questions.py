@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TypeVar
 
 from sheepdog.errors import ConfigError
-
-T = TypeVar("T")
 
 
 class Questions:
@@ -22,7 +19,7 @@ class Questions:
         """Asks only if an operator can read the question and type an answer."""
         return cls(sys.stdin.isatty() and sys.stdout.isatty())
 
-    def answer(self, question: str, default: str | None, take: Callable[[str], T], option: str) -> T:
+    def answer[T](self, question: str, default: str | None, take: Callable[[str], T], option: str) -> T:
         """Returns ``take(answer)``, and repeats the question while ``take`` refuses the answer.
 
         :param default: ``None`` if there is no default.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from sheepdog.client.connection import Connection, format_address
 from sheepdog.errors import ProtocolError, TransportError
@@ -17,8 +17,6 @@ ANSWER_BYTES_MAX = 1 << 20
 ANSWER_S = 6.0  # a sheep waits for 5 s for its own broadcast
 POLL_S = 0.2
 
-T = TypeVar("T")
-
 
 def ask(address: str, opcode: int) -> dict[str, Any] | None:  # Any: whatever a sheep tells
     """What the sheep at ``HOST:PORT`` answers; None if there is none."""
@@ -26,7 +24,7 @@ def ask(address: str, opcode: int) -> dict[str, Any] | None:  # Any: whatever a 
     try:
         with Connection(address, connect=with_timeout(opener(), ANSWER_S)) as connection:
             response = connection.request(opcode, data_length=ANSWER_BYTES_MAX)
-    except (TransportError, ProtocolError):
+    except TransportError, ProtocolError:
         return None
     return decode_map(response.body) if response.result == Result.SUCCESS else None
 
@@ -53,7 +51,7 @@ def addresses(session: Session) -> list[str]:
     return [format_address(node.id.host, node.id.port) for node in session.nodes]
 
 
-def wait_for(poll: Callable[[], T | None], seconds: float) -> T | None:
+def wait_for[T](poll: Callable[[], T | None], seconds: float) -> T | None:
     """The first that ``poll`` finds; None if that takes longer."""
     end_s = time.monotonic() + seconds
     while (found := poll()) is None and time.monotonic() < end_s:

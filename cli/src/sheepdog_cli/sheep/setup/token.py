@@ -82,7 +82,7 @@ class Token:
             raise ConfigError("the token is damaged: it has a wrong or extra character; copy it again")
         try:
             fields = cbor2.loads(told[LENGTH_BYTES:])
-        except (cbor2.CBORDecodeError, ValueError, RecursionError):
+        except cbor2.CBORDecodeError, ValueError, RecursionError:
             fields = None
         if isinstance(fields, dict) and (unknown := fields.keys() - KEYS):
             raise ConfigError(

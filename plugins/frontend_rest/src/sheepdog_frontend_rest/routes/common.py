@@ -12,7 +12,6 @@ from sheepdog.api import InvalidParameters
 from sheepdog.client.management import ById, Management, Page, SnapshotRef, VolumeRef
 from sheepdog_frontend_rest.replies import Json
 
-T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])  # Any: each route has its own result
 
 VOLUME = "The id or name of a volume. Put `name:` before a name that looks like an id, or begins with `name:`."
@@ -58,7 +57,7 @@ async def _audited_arguments(request: Request) -> str:
     """The query and those fields of the body that name things. No other field is logged, so no secret is."""
     try:
         fields = await request.json()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     named = fields if isinstance(fields, dict) else {}
     words = [f"{key}={named[key]}" for key in ("name", "volumes", "tag", "size_bytes", "role") if key in named]
@@ -98,7 +97,7 @@ def snapshot_ref(text: str) -> SnapshotRef:
     return volume, int(selector) if selector.isascii() and selector.isdecimal() and len(selector) < 11 else selector
 
 
-def paged(items: Sequence[T], key: Callable[[T], str], after: str, limit: int) -> Page[T]:
+def paged[T](items: Sequence[T], key: Callable[[T], str], after: str, limit: int) -> Page[T]:
     """A page of a short list, which the API returns whole."""
     try:
         cursor = bytes.fromhex(after)

@@ -127,7 +127,7 @@ class Lines(FrontEnd):
         async def talk(client: Client) -> None:
             try:
                 await converse(client, context.volumes)
-            except (anyio.EndOfStream, anyio.IncompleteRead):
+            except anyio.EndOfStream, anyio.IncompleteRead:
                 pass  # it has gone
             except (ValueError, anyio.DelimiterNotFound, SheepdogError) as error:
                 client.channel.write([f"error: {error}\n".encode()])
