@@ -172,7 +172,7 @@ from sheepdog.model.sizes import format_size, volume_bytes
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
     from sheepdog.toolkit.block_sums import sum_of, summary_of, sums_of
-    from sheepdog.toolkit.directories import exchange_names, remove_path, sync_directory
+    from sheepdog.toolkit.directories import exchange_names, path_exists, remove_path, sync_directory
     from sheepdog.toolkit.file_access import check_access, inaccessible, is_full, is_inaccessible
     from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
     from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
@@ -266,6 +266,7 @@ _LATE = {
     "Handshakes": "sheepdog.toolkit.net.handshakes",
     "audit": "sheepdog.toolkit.audit",
     "exchange_names": "sheepdog.toolkit.directories",
+    "path_exists": "sheepdog.toolkit.directories",
     "sync_directory": "sheepdog.toolkit.directories",
     "write_text": "sheepdog.toolkit.textfiles",
     "read_secret": "sheepdog.toolkit.textfiles",
@@ -525,6 +526,7 @@ __all__ = [
     "next_hash",
     "object_bytes",
     "open_process",
+    "path_exists",
     "plural",
     "read_cached",
     "read_http_users",

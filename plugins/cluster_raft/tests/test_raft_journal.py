@@ -345,3 +345,19 @@ def test_overwrite_flushes_the_name(tmp_path, monkeypatch, flush):
     files.overwrite(tmp_path / "new", b"data", flush=flush)
 
     assert flushed == [tmp_path] * flush
+
+
+def test_an_unreadable_inode_is_no_empty_log(tmp_path, monkeypatch):
+    """The voter does not start while the disk cannot say whether it has a log, and has all entries afterwards."""
+    filled(tmp_path)
+
+    def stat(path, *, real=os.stat, **options):
+        if path in (tmp_path / "journal", str(tmp_path / "journal")):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real(path, **options)
+
+    with monkeypatch.context() as failing, pytest.raises(OSError, match="Input/output error"):
+        failing.setattr(os, "stat", stat)
+        opened(tmp_path)
+
+    assert entries(opened(tmp_path)) == [1, 2, 3, 4, 5, 6]

@@ -33,6 +33,20 @@ def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) 
         os.close(fd)
 
 
+def path_exists(path: str | os.PathLike[str]) -> bool:
+    """Whether the file or directory exists. Since Python 3.14, ``Path.exists`` also says no if the disk fails.
+
+    :raises OSError: the system cannot tell.
+    """
+    try:
+        os.stat(path)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise
+        return False
+    return True
+
+
 def remove_path(path: str | os.PathLike[str]) -> None:
     """Removes the file if it exists, or a directory tree that has taken its place.
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from grpc import StatusCode
 
+from sheepdog.api import path_exists
 from sheepdog.client.management import Volume
 from sheepdog.errors import VdiNotFound
 from sheepdog.toolkit.textfiles import write_text
@@ -101,7 +102,7 @@ class Devices:
             self._starting_until[volume_id] = time.monotonic() + START_S
             self._launcher.start(mapped.mapping)
         file = self._passphrase_file(volume_id)
-        if file.exists():
+        if path_exists(file):
             volume = self._sheep.cluster.get_volume(by_id(volume_id))
             if volume.key_missing:
                 logger.info("loading the key of the volume %s again", volume_id)

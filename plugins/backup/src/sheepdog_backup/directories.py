@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from sheepdog.api import sync_directory
+from sheepdog.api import path_exists, sync_directory
 
 INCOMING = "incoming"  # files that are being written
 
@@ -37,7 +37,7 @@ class Directory:
         target, new = self._root / name, self._root / INCOMING / secrets.token_hex(8)
         self._make(new.parent)
         self._link(target.parent)
-        existed = target.exists()
+        existed = path_exists(target)
         try:
             with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 self._share(file.fileno(), 0o666)
@@ -127,7 +127,7 @@ def _name_new(new: Path, target: Path) -> bool:
     except FileExistsError:
         return False
     except OSError:  # a file system without links
-        if target.exists():
+        if path_exists(target):
             return False
         new.rename(target)
     return True

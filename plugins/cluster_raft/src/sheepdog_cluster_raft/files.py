@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from sheepdog.api import exchange_names, sync_directory
+from sheepdog.api import exchange_names, path_exists, sync_directory
 
 KiB = 1024
 MiB = 1024 * KiB
@@ -96,7 +96,7 @@ class ReservedFile:
             return True
         size = self._size_for(content_bytes)
         try:
-            for path in (self.path if self.path.exists() else self._first, self._spare):
+            for path in (self.path if path_exists(self.path) else self._first, self._spare):
                 with _opened(path, expendable=path != self.path) as descriptor:
                     status = os.fstat(descriptor)
                     # On a full disk XFS refuses even a range that is allocated already.
@@ -114,7 +114,7 @@ class ReservedFile:
         :raises OSError: the file has either its old content or the new one.
         """
         directory = self.path.parent
-        exists = self.path.exists()
+        exists = path_exists(self.path)
         source = self._spare if exists else self._first
         sync_directory(directory)  # after an unflushed exchange, the spare still has the file's name on disk
         with _opened(source, expendable=True) as descriptor:

@@ -44,7 +44,7 @@ from typing import Any, NamedTuple, overload
 
 import cbor2
 
-from sheepdog.api import file_io, is_inaccessible
+from sheepdog.api import file_io, is_inaccessible, path_exists
 from sheepdog_cluster_raft.files import VoterFiles, overwrite, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
@@ -208,7 +208,7 @@ class DurableJournal(Journal):
         self.lists = VoterLists(self._first_voters(voters, reading))
         self.latest = Latest.read(directory, address)
         self.lists.known = None if self.latest is None else self.latest.voters
-        if self._path.exists():
+        if path_exists(self._path):
             self._load()
         self._match_snapshot()
         if reading:
@@ -281,7 +281,7 @@ class DurableJournal(Journal):
 
         Otherwise the library would drop the whole log, including acknowledged entries.
         """
-        if not self._snapshot.exists():
+        if not path_exists(self._snapshot):
             if self._entries and self._entries[0][1] != 1:
                 raise JournalDamaged(f"{self._path} begins at entry {self._entries[0][1]}, but its snapshot is missing")
             return
@@ -529,7 +529,7 @@ def stored_voters(directory: str | None, address: str | None) -> Voters | None:
         return None
     latest = Latest.read(Path(directory), address)
     found = [] if latest is None else [latest.voters]
-    if (Path(directory) / "journal").exists():
+    if path_exists(Path(directory) / "journal"):
         with suppress(JournalDamaged, OSError):  # the server reports the fault when it opens the journal
             found.insert(0, DurableJournal(Path(directory), address, reading=True).lists.newest)
     return max((one for one in found if one.addresses), key=lambda one: one.index, default=None)

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from sheepdog.api import ConfigError, exchange_names, sync_directory
+from sheepdog.api import ConfigError, exchange_names, path_exists, sync_directory
 from sheepdog_cluster_raft.followed import read_followed
 from sheepdog_cluster_raft.journal import DurableJournal, JournalDamaged, stored_voters
 from sheepdog_cluster_raft.options import RaftOptions
@@ -48,7 +48,7 @@ def readdress(given: RaftOptions, host: str, moves: Mapping[str, str]) -> Sequen
 
 def _start_over(directory: Path, address: str, voters: Sequence[str]) -> None:
     """Replaces the directory in one step: with an empty log among these voters, or without a log if there are none."""
-    if not directory.exists():
+    if not path_exists(directory):
         return
     directory = directory.resolve()
     new, former = (directory.with_name(f"{directory.name}.{ending}") for ending in ("new", "former"))
