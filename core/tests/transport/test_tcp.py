@@ -3,6 +3,7 @@
 import os
 import socket
 import struct
+from contextlib import suppress
 from unittest.mock import Mock
 
 import anyio
@@ -298,3 +299,18 @@ class TestCork:
 
         assert not receivers[1].ended
         await transport.aclose()
+
+    @pytest.mark.parametrize("turns", range(5))
+    async def test_closed_while_it_accepts(self, turns):
+        """A connection that the loop is just accepting ends with the transport, and not when garbage is collected."""
+        transport = TcpTransport()
+        listener = await transport.listen("127.0.0.1:0", RecordingReceiver)
+        with socket.create_connection(("127.0.0.1", int(listener.addresses[0].rpartition(":")[2])), 10) as client:
+            for _ in range(turns):
+                await anyio.lowlevel.checkpoint()
+
+            await transport.aclose()
+            await anyio.wait_all_tasks_blocked()
+
+            with suppress(ConnectionResetError):
+                assert client.recv(1) == b""

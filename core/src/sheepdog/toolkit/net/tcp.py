@@ -417,11 +417,20 @@ class TcpListener(Listener):
         return self._addresses
 
     async def aclose(self) -> None:
-        # Not wait_closed: that waits for the connections, which outlive the listener.
-        for server in self._servers:
-            server.close()
-        self._servers = ()
-        self._forget()
+        # asyncio's own loop makes a connection's transport one turn after it has accepted it. If the server closes in
+        # between, the socket stays open until garbage is collected.
+        accepting = [sock for server in self._servers if isinstance(server, asyncio.Server) for sock in server.sockets]
+        try:
+            for sock in accepting:
+                asyncio.get_running_loop().remove_reader(sock)
+            if accepting:
+                await asyncio.sleep(0)
+        finally:
+            # Not wait_closed: that waits for the connections, which outlive the listener.
+            for server in self._servers:
+                server.close()
+            self._servers = ()
+            self._forget()
         await asyncio.sleep(0)  # the loop closes the sockets in its next turn
 
 
