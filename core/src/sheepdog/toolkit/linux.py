@@ -66,6 +66,10 @@ def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
     """
     if hasattr(os, "RWF_NOWAIT"):
         return os.preadv(fd, (buffer,), offset, os.RWF_NOWAIT)
+    return _read_cached_with_libc(fd, buffer, offset)
+
+
+def _read_cached_with_libc(fd: int, buffer: memoryview, offset: int) -> int:
     if not buffer.nbytes:
         return 0
     first = c_char.from_buffer(buffer)

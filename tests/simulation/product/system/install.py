@@ -26,7 +26,7 @@ import anyio.to_thread
 import pysyncobj.node
 import pysyncobj.transport
 
-from sheepdog.toolkit import directories
+from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.filestore import open_files
 
 from . import files, native, polling, sockets, sqlite, threads
@@ -91,6 +91,7 @@ def _replacements(seed):
         shutil: {"rmtree": files.rmtree},
         fcntl: {"fcntl": files.control, "flock": files.lock, "lockf": files.lock, "ioctl": _unsupported},
         directories: {"_renameat2": native.renameat2},
+        linux: {"_read_cached_with_libc": lambda number, buffer, offset: files.preadv(number, (buffer,), offset, True)},
         time: {
             "monotonic": monotonic, "clock_gettime": clock_gettime, "time": wall_time, "sleep": sleep,
             "time_ns": lambda: int(wall_time() * 1e9),

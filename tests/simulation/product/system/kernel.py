@@ -112,7 +112,13 @@ class Thread:
         """Called by the thread itself."""
         if timeout_s is not None:
             kernel.after(timeout_s, kernel.resume, self, self.turn)
+        # asyncio keeps the current task for each real thread too.
+        task = None if kernel._loop is None else asyncio.current_task()
+        if task is not None:
+            asyncio._leave_task(self.loop, task)
         kernel._hub.switch()
+        if task is not None:
+            asyncio._enter_task(self.loop, task)
 
     def join(self, timeout_s=None):
         self.joiners.wait_for(lambda: self.ended, timeout_s)

@@ -11,6 +11,7 @@ import pytest
 
 from sheepdog import file_reads
 from sheepdog.file_reads import BLOCK_BYTES
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore.open_files import IN_C, native
 
 
@@ -24,6 +25,8 @@ class BadSectors:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._bad: dict[tuple[int, int, int], float] = {}  # by device, inode and block, how many more reads fail
         self._pread, self._preadv, self._pwrite = os.pread, os.preadv, os.pwrite
+        self._read_cached_with_libc = linux._read_cached_with_libc
+        monkeypatch.setattr(linux, "_read_cached_with_libc", self._read_cached)
         monkeypatch.setattr(os, "pread", self._read)
         monkeypatch.setattr(os, "preadv", self._read_into)
         monkeypatch.setattr(os, "pwrite", self._write)
@@ -63,9 +66,17 @@ class BadSectors:
 
     def _read_into(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:  # Any: a buffer
         view = memoryview(buffers[0])
-        if flags and self._within(fd, offset, len(view)):
-            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        if flags:
+            self._miss_cache(fd, offset, len(view))
         return self._preadv(fd, (view[: self._readable(fd, offset, len(view))],), offset, flags)
+
+    def _read_cached(self, fd: int, buffer: memoryview, offset: int) -> int:
+        self._miss_cache(fd, offset, buffer.nbytes)
+        return self._read_cached_with_libc(fd, buffer, offset)
+
+    def _miss_cache(self, fd: int, offset: int, length: int) -> None:
+        if self._within(fd, offset, length):
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     def _write(self, fd: int, data: bytes, offset: int) -> int:
         for bad in self._within(fd, offset, len(data)):
