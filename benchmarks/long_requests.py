@@ -172,8 +172,9 @@ def main(wanted: str = "") -> int:
             api.attach(api.create_volume("large", 4 * TiB), host, shared=True)
         for number in range(VOLUMES):
             api.attach(api.create_volume(f"v{number}", MiB, labels={"team": "web"}), HOST_NQN)
-        longest_ns = multiprocessing.Value("q", 0)
-        multiprocessing.Process(target=watch, args=(address, sheep.process.pid, longest_ns), daemon=True).start()
+        forking = multiprocessing.get_context("fork")  # the child watches at once, without imports
+        longest_ns = forking.Value("q", 0)
+        forking.Process(target=watch, args=(address, sheep.process.pid, longest_ns), daemon=True).start()
         for group in (
             of_management(address, api),
             of_volumes(api, f"127.0.0.1:{sheep.nbd_port}", sheep.nvme_address),

@@ -87,7 +87,7 @@ def unpack_token(name: str, text: str | None) -> Token | None:
             checked_share({key: limit for key, limit in fields.get("share", {}).items() if key in DEFAULTS}),
         )  # fmt: skip
         Scope.unpack(token.scope.pack())
-        return token if token.role in ("administrator", "client") and fields["digest"].isascii() else None
+        return token if fields["role"] in ("administrator", "client") and fields["digest"].isascii() else None
     except (ValueError, TypeError, LookupError, AttributeError, ProtocolError, InvalidParameters):
         return None
 

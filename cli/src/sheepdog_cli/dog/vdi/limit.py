@@ -98,7 +98,7 @@ def _felt(session: Session) -> defaultdict[bytes, Felt]:
     found: defaultdict[bytes, Felt] = defaultdict(Felt)
     for member in ask_members(session):
         for name, waits in (member.health or {}).get("limited", {}).items():
-            found[name] = Felt(*map(sum, zip(found[name], waits, strict=True)))
+            found[name] = Felt._make(map(sum, zip(found[name], waits, strict=True)))
     return found
 
 
