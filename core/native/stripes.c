@@ -140,23 +140,22 @@ static void divide(const uint8_t *blocks, Py_ssize_t count, const struct polynom
 static PyObject *remainders(PyObject *module, PyObject *arguments)
 {
     (void)module;
-    Py_buffer blocks;
-    const char *divisor;
-    Py_ssize_t length;
+    Py_buffer blocks, divisor;
     unsigned char field;
-    if (!PyArg_ParseTuple(arguments, "y*y#b", &blocks, &divisor, &length, &field))
+    if (!PyArg_ParseTuple(arguments, "y*y*b", &blocks, &divisor, &field))
         return NULL;
     Py_ssize_t count = blocks.len / BLOCK_BYTES;
-    PyObject *result = length == DEGREE ? PyBytes_FromStringAndSize(NULL, count * DEGREE)
-                                        : PyErr_Format(PyExc_ValueError, "the divisor needs %d bytes", DEGREE);
+    PyObject *result = divisor.len == DEGREE ? PyBytes_FromStringAndSize(NULL, count * DEGREE)
+                                             : PyErr_Format(PyExc_ValueError, "the divisor needs %d bytes", DEGREE);
     if (result != NULL) {
         char *results = PyBytes_AsString(result);
         struct polynomial table[256];
         Py_BEGIN_ALLOW_THREADS
-        multiples_of((const uint8_t *)divisor, field, table);
+        multiples_of(divisor.buf, field, table);
         divide(blocks.buf, count, table, results);
         Py_END_ALLOW_THREADS
     }
+    PyBuffer_Release(&divisor);
     PyBuffer_Release(&blocks);
     return result;
 }

@@ -65,15 +65,14 @@ static int run(void *context, uint8_t *out, const uint8_t *in, size_t length, ui
 static PyObject *transform(PyObject *module, PyObject *arguments)
 {
     (void)module;
-    const uint8_t *key;
-    Py_ssize_t key_bytes, sector_bytes;
+    Py_ssize_t sector_bytes;
     unsigned long long first, offset;
-    Py_buffer in;
+    Py_buffer key, in;
     int encrypt;
-    if (!PyArg_ParseTuple(arguments, "y#nKKy*p", &key, &key_bytes, &sector_bytes, &first, &offset, &in, &encrypt))
+    if (!PyArg_ParseTuple(arguments, "y*nKKy*p", &key, &sector_bytes, &first, &offset, &in, &encrypt))
         return NULL;
     PyObject *out = NULL;
-    if ((key_bytes != 32 && key_bytes != 64) || sector_bytes < NUMBERED_BYTES || sector_bytes > SECTOR_BYTES_MAX ||
+    if ((key.len != 32 && key.len != 64) || sector_bytes < NUMBERED_BYTES || sector_bytes > SECTOR_BYTES_MAX ||
         sector_bytes % NUMBERED_BYTES || offset % BLOCK_BYTES || in.len % BLOCK_BYTES)
         PyErr_SetString(PyExc_ValueError, "AES-XTS does not take this key, sector size or range");
     else if ((out = PyByteArray_FromStringAndSize(NULL, in.len)) != NULL) {
@@ -81,7 +80,7 @@ static PyObject *transform(PyObject *module, PyObject *arguments)
         PyThreadState *state = in.len > MANY_BYTES ? PyEval_SaveThread() : NULL;
         void *context = evp.new_context();
         int done = context != NULL &&
-                   evp.init(context, key_bytes == 32 ? evp.aes128 : evp.aes256, NULL, key, NULL, encrypt) &&
+                   evp.init(context, key.len == 32 ? evp.aes128 : evp.aes256, NULL, key.buf, NULL, encrypt) &&
                    run(context, target, in.buf, (size_t)in.len, offset, (size_t)sector_bytes, first, encrypt);
         evp.free_context(context);
         if (state != NULL)
@@ -91,6 +90,7 @@ static PyObject *transform(PyObject *module, PyObject *arguments)
             PyErr_SetString(PyExc_ValueError, "OpenSSL refuses AES-XTS with this key");
         }
     }
+    PyBuffer_Release(&key);
     PyBuffer_Release(&in);
     return out;
 }

@@ -1,6 +1,7 @@
 """The C extensions: they compile without a warning, a failure is reported, and sanitizers find nothing."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -50,6 +51,14 @@ def test_no_warnings(compiler, tmp_path):
 
     assert (done.returncode, done.stderr) == (0, "")
     assert list(tmp_path.rglob("*.so"))
+
+
+def test_no_format_with_a_length():
+    """If the headers are of Python 3.13 or later, a format such as ``y#`` fails on 3.11, which the wheel allows."""
+    sources = sorted((CHECKOUT / "core" / "native").glob("*.[ch]"))
+
+    assert sources
+    assert [path.name for path in sources if re.search(r'"[^"\n]*[suyzU]#[^"\n]*"', path.read_text())] == []
 
 
 def test_failure_is_reported(tmp_path):
