@@ -36,29 +36,23 @@ runpy.run_path(str(Path(sys.executable).with_name("sheep")), run_name="__main__"
 """
 
 
+def unpack_release(version: str, source: Path, *paths: str) -> Path:
+    """Makes the directory ``source`` with these paths of a release from the git history, by default all. Returns it."""
+    source.mkdir(parents=True)
+    command = ["git", "-c", "safe.directory=*", "-C", str(CHECKOUT), "archive", COMMITS[version], *paths]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        missing_service(f"the git history of release {version}: {archive.stderr.decode().strip()}")
+    subprocess.run(["tar", "-x", "-C", str(source)], input=archive.stdout, check=True)
+    return source
+
+
 def install_release(version: str, place: Path) -> Path:
     """Makes a virtual environment with a release from the git history. Returns the directory of its programs.
 
     It uses the libraries of the running environment, and runs without the C extensions.
     """
-    source, environment = place / "source", place / "venv"
-    source.mkdir(parents=True)
-    command = [
-        "git",
-        "-c",
-        "safe.directory=*",
-        "-C",
-        str(CHECKOUT),
-        "archive",
-        COMMITS[version],
-        "core",
-        "cli",
-        "plugins",
-    ]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        missing_service(f"the git history of release {version}: {archive.stderr.decode().strip()}")
-    subprocess.run(["tar", "-x", "-C", str(source)], input=archive.stdout, check=True)
+    source, environment = unpack_release(version, place / "source", "core", "cli", "plugins"), place / "venv"
     venv.create(environment, symlinks=True)
     (packages,) = environment.glob("lib/python*/site-packages")
     for entry in Path(sysconfig.get_path("purelib")).iterdir():

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from tests.faults.upgrades import unpack_release
 
 from sheepdog import __version__
 from sheepdog.testing.processes.services import missing_service
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.system_packages, pytest.mark.ti
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 TOOLS = {"rpmbuild": "rpm", "mmdebstrap": "mmdebstrap", "systemd-nspawn": "systemd-container"}
+AUTHORITIES = "import ssl; print(ssl.create_default_context().cert_store_stats()['x509_ca'])"
 INIT = "sheep init --yes --address 127.0.0.1 --copies 1 --local-access socket"
 WRITE = "head -c 5M /dev/urandom >/root/written; dog vdi create data 5M; dog vdi write data </root/written"
 READ = "timeout 60 dog vdi read data | cmp - /root/written"
@@ -78,6 +80,8 @@ def check_contents(host: Host) -> None:
     assert {words[1] for words in plugins} >= {"raft", "etcd", "ec", "tls", "nbd", "nvme", "rest", "web", "backup"}
     assert {words[1] for words in plugins} >= {"vdi.map", "vdi.mirror"}
     host.run("/usr/lib/sheepdog/bin/python -c 'from sheepdog.daemon.storage.block_sums import IN_C; assert IN_C'")
+    assert int(host.run(f'/usr/lib/sheepdog/bin/python -c "{AUTHORITIES}"')) > 50  # those of the host
+    assert host.run("/usr/lib/sheepdog/bin/python -c 'import site; print(site.ENABLE_USER_SITE)'") == "False"
     assert host.run("zcat /usr/share/man/man8/{dog,sheep}.8.gz | grep -c '^.TH'") == "2"
     complete = "COMP_WORDS=(dog clus); COMP_CWORD=1; _dog_completion dog; echo $COMPREPLY"
     assert host.run(f". /usr/share/bash-completion/completions/dog; {complete}") == "cluster"
@@ -122,6 +126,25 @@ def test_life_of_a_host(built: Path, kind: str) -> None:
         assert host.run(STORED) == stored
         host.run("systemctl enable --now sheepdog")
         host.wait_for(READ)
+
+
+def test_upgrade_from_a_package_with_the_python_of_debian(built: Path) -> None:
+    """The package of release 1.4 is replaced while its node runs. Afterwards the host needs no other Python."""
+    root, source = built / "released", unpack_release("1.4.0", built / "source")
+    run(source / "packaging" / "make-packages", "--only", "deb", built / "dist" / "released")
+    run("cp", "-a", built / "debian", root)
+    with booted(root, built / "dist") as host:
+        host.run(f"apt-get install -y /packages/released/sheepdog_*.deb; {INIT}; {WRITE}")
+        before = host.run(MAIN_PID)
+
+        assert host.run(MANAGERS["deb"][0]).count("Restarting sheepdog.service") == 1
+        host.wait_for(f"[ $({MAIN_PID}) != {before} ]; systemctl is-active sheepdog")
+        host.wait_for(READ)
+        assert __version__ in host.run("dog cluster versions")
+
+        host.run("apt-get purge -y 'python3.11*' 'libpython3.11*'; systemctl restart sheepdog")
+        host.wait_for(READ)
+        assert host.run("find /usr/lib/sheepdog -name 'python3.11*'") == ""
 
 
 def test_rest_backups_and_a_new_address(built: Path) -> None:
