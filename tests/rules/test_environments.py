@@ -17,6 +17,8 @@ import pytest
 from tests import extended, summary
 from tools import ci, venv
 
+from sheepdog.testing.processes.services import missing_service
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 PYTEST = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
 MARKERS = ["extended", *(line.partition(":")[0] for line in PYTEST["markers"])]
@@ -237,3 +239,25 @@ def test_check_replaces_only_the_environment_of_the_demo(tmp_path, monkeypatch, 
 
     assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 0
     assert seen == [stays]
+
+
+def test_an_old_python_hands_over(tmp_path):
+    """./check continues with a newer Python from the PATH, and says what it needs if there is none."""
+    old = Path("/usr/bin/python3.11")
+    if not old.exists():
+        missing_service(f"no {old} here (Debian 12: apt-get install python3-venv)")
+    script = (
+        "import pathlib, sys; from tools import venv; venv.STANDARD_PATH = ''; "
+        "venv.PYTHON_OF_CONDA = pathlib.Path('/nonexistent'); venv.prepare_process(); print(sys.version, sys.argv[1:])"
+    )
+
+    def start():
+        command, environment = [old, "-B", "-c", script, "a word"], {"PATH": str(tmp_path)}
+        return subprocess.run(command, cwd=CHECKOUT, env=environment, capture_output=True, text=True, check=False)
+
+    (tmp_path / "python3.16").symlink_to(old)  # like a name that pyenv has for a version that is not active
+    refused = start()
+    (tmp_path / "python3.17").symlink_to(Path(sys.executable).resolve())
+
+    assert refused.returncode == 1 and refused.stderr.startswith("Python 3.14 or newer is needed; this is 3.11.")
+    assert start().stdout == f"{sys.version} ['a word']\n"

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -29,7 +30,7 @@ def cinder(tmp_path_factory):
         cluster.format()
         nodes = f"{cluster.address(0)},{cluster.address(1)}"
         command = [
-            sys.executable,
+            os.environ.get("SHEEPDOG_CINDER_PYTHON", sys.executable),
             HERE / "cinder_services.py",
             directory,
             nodes,
