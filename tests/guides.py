@@ -37,7 +37,10 @@ NOT_RUN = {
         "needs PyPI; test_new_plugins.py installs and tests each generated project",
     ),
     "proxmox.md": dict.fromkeys(("apt-get", "pvesm"), "needs Proxmox VE; the environment 'proxmox' tests the plugin"),
-    "upgrade.md": {"/opt/sheepdog/bin/pip": "needs PyPI; tests/faults/test_upgrade.py exchanges the release"},
+    "upgrade.md": dict.fromkeys(
+        ("/opt/sheepdog/bin/pip", "python3.14 -m venv", "find /opt/sheepdog"),
+        "needs PyPI; test_new_python.py runs it, and tests/faults/test_upgrade.py exchanges the release",
+    ),
 }
 
 
