@@ -205,6 +205,28 @@ def test_a_block_that_no_host_has(on_disk, hosts, redundancy):
     on_disk(scenario, hosts, redundancy)
 
 
+@pytest.mark.parametrize(("hosts", "redundancy", "absent"), [(2, "2", 0), (3, "2", 1), (4, "2:1", 0)])
+def test_snapshots_while_the_good_block_is_away(on_disk, hosts, redundancy, absent):
+    """Each copy of the object inherits the bad block. The host that returns has it only in the first snapshot."""
+
+    async def scenario(simulation, disk):
+        disk.spoil(disk.hosts[1 - absent])
+        await simulation.kill(disk.hosts[absent])
+        await trio.sleep(30)
+        for tag in ("first", "second"):
+            await api(simulation, simulation.running()[0].number).take_snapshot("disk", tag)
+            await disk.write(0, tag.encode().ljust(BLOCK))
+        assert await disk.lost() == {BAD}
+
+        await simulation.restart(disk.hosts[absent])
+        await simulation.settled()
+
+        assert await disk.health() == "healthy"
+        assert not await disk.lost()
+
+    on_disk(scenario, hosts, redundancy)
+
+
 @pytest.mark.parametrize(("hosts", "redundancy"), [(2, "2"), (3, "2:1")])
 def test_a_write_after_a_snapshot(on_disk, hosts, redundancy):
     """The copy of an object with a lost block has that lost block, and nothing else is lost."""

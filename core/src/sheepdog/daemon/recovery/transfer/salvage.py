@@ -1,8 +1,9 @@
 """Puts an object together block by block, if too few of its shards are intact as a whole. Only thin clusters do so.
 
 A node lists the bad blocks of its shard, and the others are read as usual. For the bad ones, every member is asked for
-what it has at that place, in any version (``block_solver``). A block that cannot be determined stays bad in the new
-shards (``bad_blocks``), and the scrub tries it again when the members change.
+what it has at that place, in any version (``block_solver``). That includes related volumes, because a copy after a
+snapshot inherits a bad block. A block that cannot be determined stays bad in the new shards (``bad_blocks``), and the
+scrub tries it again when the members change.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from itertools import chain, islice
+from typing import NamedTuple, TypeAlias
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
@@ -30,8 +32,13 @@ from sheepdog.daemon.recovery.transfer.patch import Patch, placed
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
 from sheepdog.errors import RequestError, SheepdogError, TransportError
+from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
+
+RELATIVES_SENT = 4  # objects of related volumes whose blocks a node offers
+
+Versions: TypeAlias = list[tuple[int, list[bytes]]]  # each with its shard index and the blocks that were asked for
 
 
 @dataclass(slots=True)
@@ -199,14 +206,20 @@ class Salvage(Part):
         """For each of these blocks, what the members have there, with the shard index."""
         query = BlocksQuery(self._state.epoch, oid, 0 if placement.identical else placement.copies, blocks)
 
-        async def ask(node: NodeId) -> list[tuple[int, list[bytes]]]:
+        async def ask(node: NodeId) -> Fields:
             try:
-                return list(messages.sequence(await self._query(node, query), "versions"))
+                return await self._query(node, query)
             except NotUnderstood:
-                return []
+                return {}
 
         answers = await each({node.id: partial(ask, node.id) for node in self._state.ring.with_disks})
-        versions = [version for answer in answers.values() for version in answer]
+        versions = [
+            version
+            for field_name in ("versions", "related")  # the solver tries only so many combinations, from the first on
+            for answer in answers.values()
+            if field_name in answer
+            for version in messages.sequence(answer, field_name)
+        ]
         return [[(index, its[at]) for index, its in versions] for at in range(len(blocks))]
 
     # ---- answering
@@ -216,7 +229,9 @@ class Salvage(Part):
         if not self._state.serving or query.epoch != self._state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
         if isinstance(query, BlocksQuery):
-            return {"versions": await self._executor.run(partial(self._read_versions, query))}
+            return await self._executor.run(
+                lambda: {"versions": self._read_versions(query, query.oid), "related": self._read_related(query)}
+            )
         require_checked(self._shards, key := ShardKey(query.oid, query.index))
         return await self._executor.run(partial(self._list_bad_blocks, key, query.since))
 
@@ -229,8 +244,15 @@ class Salvage(Part):
             "reserved": bool(bad) and self._reader.reserved(key, version),
         }  # fmt: skip
 
-    def _read_versions(self, query: BlocksQuery) -> list[tuple[int, list[bytes]]]:
-        keys = [ShardKey(query.oid, index) for index in range(query.shards)] or [ShardKey(query.oid)]
+    def _read_related(self, query: BlocksQuery) -> Versions:
+        """The same place in the nearest related volumes of which this node has that object."""
+        distances = self._state.relatives(vid_of(query.oid)) if is_data(query.oid) else {}
+        vids = sorted(distances.keys() - {vid_of(query.oid)}, key=lambda vid: (distances[vid], vid))
+        found = (self._read_versions(query, data_oid(vid, index_of(query.oid))) for vid in vids)
+        return list(chain.from_iterable(islice(filter(None, found), RELATIVES_SENT)))
+
+    def _read_versions(self, query: BlocksQuery, oid: int) -> Versions:
+        keys = [ShardKey(oid, index) for index in range(query.shards)] or [ShardKey(oid)]
         return [
             (key.index, blocks)
             for key in keys
