@@ -98,7 +98,8 @@ def _lock() -> Path:
 
 
 def _own_python() -> str:
-    return sys.executable or os.path.realpath("/proc/self/exe")  # without PATH, Python does not know its own name
+    """The real file, because the user of a test's service may be unable to follow a link in root's home directory."""
+    return os.path.realpath(sys.executable or "/proc/self/exe")  # without PATH, Python does not know its own name
 
 
 def _is_new_enough(python: str | Path) -> bool:

@@ -46,13 +46,17 @@ class Installation:
     def pip(self, *words: str | Path, cwd: Path) -> str:
         return run(self.python, "-m", "pip", "--disable-pip-version-check", *words, cwd=cwd)
 
+    def build_wheels(self, folder: str, *projects: str, cwd: Path) -> None:
+        """Uses the build system of this environment, for which pip refuses build constraints."""
+        build = ("wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", folder)
+        run("env", "-u", "PIP_BUILD_CONSTRAINT", self.python, "-m", "pip", *build, *projects, cwd=cwd)
+
     def install_wheels(self, repository: Path) -> None:
         """Everything, from a folder of wheels."""
         found = [*repository.glob("c*/pyproject.toml"), *repository.glob("plugins/*/pyproject.toml")]
         parts = [f"./{path.parent.relative_to(repository)}" for path in found]
         self.pip("install", "--quiet", "hatchling", cwd=repository)  # once, and not in an environment for each part
-        build = ("wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", "wheels")
-        self.pip(*build, *parts, cwd=repository)
+        self.build_wheels("wheels", *parts, cwd=repository)
         self.pip("install", "--quiet", "--find-links", "wheels", "sheepdog-cli[all]", cwd=repository)
 
     def check(self) -> None:

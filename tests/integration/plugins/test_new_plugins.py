@@ -24,8 +24,7 @@ def test_new_plugins() -> None:
 
         for kind in KINDS:
             run(installation.programs / "dog", "plugin", "new", kind, "mine", kind, cwd=place)
-        build = ("wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", "built")
-        installation.pip(*build, *(f"./{kind}" for kind in KINDS), cwd=place)
+        installation.build_wheels("built", *(f"./{kind}" for kind in KINDS), cwd=place)
         wheels = [f"{wheel}[test]" for wheel in place.glob("built/*.whl")]
         installation.pip("install", "--quiet", "--find-links", "sheepdog/wheels", *wheels, cwd=place)
 
