@@ -22,6 +22,25 @@ from .hosts import WAIT_S, Hosts
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411", "1.4.0": "30560078"}
+# Release 1.1.0 needs these calls, which conda-forge's builds of Python lack. It copes with a system that refuses two.
+_MISSING_CALLS = """
+import errno, os
+
+def memfd_create(name):
+    import ctypes
+    return ctypes.CDLL(None).memfd_create(name.encode(), 1)
+
+def refuse(*_):
+    raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+
+def preadv(fd, buffers, offset, flags=0, real=os.preadv):
+    return refuse() if flags else real(fd, buffers, offset)
+
+for name, value in {"memfd_create": memfd_create, "copy_file_range": refuse}.items():
+    vars(os).setdefault(name, value)
+if not hasattr(os, "RWF_NOWAIT"):
+    vars(os).update(RWF_NOWAIT=8, preadv=preadv)
+"""
 _PAUSED_IMPORT = """
 import runpy, sys
 from pathlib import Path
@@ -58,6 +77,8 @@ def install_release(version: str, place: Path) -> Path:
     for entry in Path(sysconfig.get_path("purelib")).iterdir():
         if "sheepdog" not in entry.name and entry.suffix != ".pth" and entry.name != "__pycache__":
             (packages / entry.name).symlink_to(entry)
+    if version == "1.1.0":
+        (packages / "sitecustomize.py").write_text(_MISSING_CALLS)
     for path in sorted([*source.glob("*/pyproject.toml"), *source.glob("plugins/*/pyproject.toml")]):
         _install(path, packages, environment / "bin")
     return environment / "bin"
