@@ -21,8 +21,10 @@ import os
 import socket
 import stat
 import struct
+import sys
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
+from typing import Any
 
 import anyio
 import anyio.abc
@@ -406,6 +408,10 @@ class _Protocol(asyncio.BufferedProtocol):
             receiver.closed(None if exc is None else _connection_broke(channel, exc))
 
 
+# The listener removes its socket file itself. The loop would do so too, and log an error if the disk has failed.
+_KEEP_FILE: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}  # Any: for each option
+
+
 class TcpListener(Listener):
     def __init__(self, servers: Sequence[asyncio.Server], addresses: Sequence[Address], forget: Callable[[], None]):
         self._servers = servers
@@ -484,7 +490,7 @@ class TcpTransport(Transport):
         servers: list[asyncio.Server] = []
         try:
             for sock, text in zip(sockets, addresses, strict=True):
-                create = loop.create_server if path is None else loop.create_unix_server
+                create = loop.create_server if path is None else partial(loop.create_unix_server, **_KEEP_FILE)
                 factory = partial(_Protocol, self._channels, cork, accept, text)
                 servers.append(await create(factory, sock=sock, backlog=BACKLOG))
         except BaseException:
