@@ -425,7 +425,7 @@ class TcpListener(Listener):
     async def aclose(self) -> None:
         # asyncio's own loop makes a connection's transport one turn after it has accepted it. If the server closes in
         # between, the socket stays open until garbage is collected.
-        accepting = [sock for server in self._servers if isinstance(server, asyncio.Server) for sock in server.sockets]
+        accepting = [sock for one in self._servers if type(one) is asyncio.Server for sock in one.sockets]
         try:
             for sock in accepting:
                 asyncio.get_running_loop().remove_reader(sock)
@@ -490,9 +490,9 @@ class TcpTransport(Transport):
         servers: list[asyncio.Server] = []
         try:
             for sock, text in zip(sockets, addresses, strict=True):
-                create = loop.create_server if path is None else partial(loop.create_unix_server, **_KEEP_FILE)
+                create = loop.create_server if path is None else loop.create_unix_server
                 factory = partial(_Protocol, self._channels, cork, accept, text)
-                servers.append(await create(factory, sock=sock, backlog=BACKLOG))
+                servers.append(await create(factory, sock=sock, backlog=BACKLOG, **(_KEEP_FILE if path else {})))
         except BaseException:
             for server in servers:
                 server.close()
