@@ -3,8 +3,11 @@
 import datetime
 import ipaddress
 import random
+import socket
 import ssl
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from unittest.mock import Mock
 
@@ -12,6 +15,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
+from sheepdog.client.tls import TlsSocket
 from sheepdog.errors import TransportError
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, RecordingReceiver, Server, TransportKit, noise, until
 from sheepdog.toolkit.net.tcp import TcpTransport
@@ -323,3 +327,29 @@ class TestTurns:
 
         assert all(sent[one] == other.data for one, other in (pair, pair[::-1]))
         await until(lambda: not any(end.channel.congested for end in pair), "the end of the congestion")
+
+
+@pytest.mark.parametrize("call", ["sendall", "recv_into"])
+def test_a_broken_blocking_socket_leaves_another_alone(certificates, call):
+    """OpenSSL keeps its errors for each thread, and not for each connection."""
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=certificates[0])
+    server.load_cert_chain(*certificates)
+    client.verify_flags, client.sslsocket_class = ssl.VERIFY_DEFAULT, TlsSocket
+
+    def connect():
+        near, far = socket.socketpair()
+        accepting = threads.submit(server.wrap_socket, far, server_side=True)
+        ends = client.wrap_socket(near, server_hostname="127.0.0.1"), accepting.result()
+        ends[1].sendall(b"1")
+        assert ends[0].recv(1) == b"1"
+        return map(stack.enter_context, ends)
+
+    with ThreadPoolExecutor() as threads, ExitStack() as stack:
+        (broken, gone), (healthy, _) = connect(), connect()
+        gone.close()
+        with suppress(OSError):
+            getattr(broken, call)(bytearray(1))
+        healthy.setblocking(False)
+
+        with pytest.raises(ssl.SSLWantReadError):
+            healthy.recv(1)

@@ -16,6 +16,7 @@ import ssl
 from dataclasses import dataclass
 from struct import Struct
 
+from sheepdog.client.tls_errors import forget_tls_error
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 
 TIMEOUT_S = 30.0
@@ -215,6 +216,7 @@ class NbdClient:
         try:
             self._socket = context.wrap_socket(self._socket, server_hostname=hostname)
         except (OSError, ssl.SSLError) as error:
+            forget_tls_error()
             raise TransportError(f"the TLS handshake failed: {error}") from error
 
     def _option(self, option: int, data: bytes = b"", *, optional: bool = False) -> list[tuple[int, bytes]] | None:
@@ -416,6 +418,7 @@ class NbdClient:
         try:
             self._socket.sendall(data)
         except OSError as error:
+            forget_tls_error()
             raise TransportError(f"the NBD connection broke: {error}") from error
 
     def _receive(self, length: int) -> bytearray:
@@ -428,6 +431,7 @@ class NbdClient:
             try:
                 count = self._socket.recv_into(view)
             except OSError as error:
+                forget_tls_error()
                 raise TransportError(f"the NBD connection broke: {error}") from error
             if not count:
                 raise TransportError("the NBD server closed the connection")

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from sheepdog.client.connection import CONNECT_S, CertificateRefused, ConnectError, ConnectionLost, open_socket
+from sheepdog.client.tls_errors import forget_tls_error
 from sheepdog.model.identity import Identity, Role
 from sheepdog.toolkit.pki.credentials import Credentials as Credentials
 from sheepdog.toolkit.pki.credentials import reason
@@ -31,12 +32,23 @@ class TlsSocket(ssl.SSLSocket):
             sent += len(buffer)
         return sent
 
+    def send(self, data: Any, flags: int = 0) -> int:  # Any: as the socket's own
+        """A failure leaves other sockets alone."""
+        try:
+            return super().send(data, flags)
+        except OSError:
+            forget_tls_error()
+            raise
+
     def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:  # Any: as the socket's own
         """:raises ConnectionLost: the other side ended TLS with a reason, such as a certificate that it refuses."""
         try:
             return super().recv_into(buffer, nbytes, flags)
-        except ssl.SSLError as error:
-            raise ConnectionLost(f"failed to read a response: {reason(error)}") from error
+        except OSError as error:
+            forget_tls_error()  # a read writes an alert if the peer has gone
+            if isinstance(error, ssl.SSLError):
+                raise ConnectionLost(f"failed to read a response: {reason(error)}") from error
+            raise
 
 
 def secure(credentials: Credentials) -> Callable[[str], socket.socket]:
@@ -61,6 +73,7 @@ def wrap(plain: socket.socket, address: str, credentials: Credentials) -> socket
     try:
         stream = context.wrap_socket(plain)
     except OSError as error:
+        forget_tls_error()
         plain.close()
         if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionResetError | TimeoutError):
             raise ConnectError(f"failed to connect to {address}: it does not speak TLS") from error
