@@ -15,7 +15,7 @@ from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
-from sheepdog.errors import ObjectNotFound, RequestError
+from sheepdog.errors import ObjectNotFound, RequestError, TransportError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.testing.simulation import SimulationFailed
@@ -220,6 +220,31 @@ def test_waiting_requests_resume_after_recovery_knows_the_epoch(monkeypatch):
         await simulation.until(lambda: "known" in events, "the next epoch")
 
         assert events == ["known", "resumed", "links failed"]
+
+    run(scenario)
+
+
+def test_an_epoch_is_not_unknown_while_a_node_leaves(monkeypatch):
+    """The leaver is no member any more, and still in the ring. A search would skip an epoch that only it has logged."""
+
+    async def scenario(simulation):
+        one = await OneObject().make(simulation)
+        sheep, replies = one.gateway.sheep, []
+        log, finder = sheep.control.membership.log, sheep.recovery.finder
+        write, unknown = log.write, sheep.state.epoch + 10
+
+        async def ask_and_write(*arguments):
+            try:
+                replies.append(await finder.ring(unknown))
+            except TransportError:
+                replies.append("later")
+            await write(*arguments)
+
+        monkeypatch.setattr(log, "write", ask_and_write)
+        await one.holders[0].kill()
+        await simulation.until(lambda: len(sheep.state.ring.nodes) == 3, "the next epoch")
+
+        assert replies[0] == "later" and await finder.ring(unknown) is None
 
     run(scenario)
 

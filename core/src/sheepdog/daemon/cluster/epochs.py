@@ -24,7 +24,7 @@ from sheepdog.daemon.cluster.session import SessionOwner
 from sheepdog.daemon.cluster.witness import witnessed
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ConfigError, JoinRefused
+from sheepdog.errors import ConfigError, JoinRefused, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.node import Node, NodeId
@@ -106,7 +106,10 @@ class Epochs(SessionOwner):
 
         :raises TransportError: with ``strict``, if only a member that does not answer may know it.
         """
-        return await self.log.ring(epoch, self.other_members(), strict=strict)
+        ring = await self.log.ring(epoch, self.other_members(), strict=strict)
+        if ring is None and strict and any(node.id not in self._members for node in self.state.ring.nodes):
+            raise TransportError(f"a node is leaving, and may know the members of epoch {epoch}")  # it was not asked
+        return ring
 
     async def complete_epochs(self) -> None:
         """Fetches the epochs that this sheep's log lacks from the other members."""
