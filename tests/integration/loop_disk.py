@@ -81,8 +81,29 @@ class LoopDisk:
         self.unmount()
 
     def mount(self) -> None:
-        """The directory is the file system, in order."""
-        _run("mount", "-o", "loop", str(self.image), str(self.place))
+        """The directory is the file system, in order.
+
+        A mount namespace that another test has made keeps the file system alive on its loop device. If that one is
+        broken, it writes nothing any more, and the image is mounted through another device.
+        """
+        for device in _run("losetup", "--noheadings", "--output", "NAME", "--associated", str(self.image)).split():
+            with contextlib.suppress(OSError), open(device, "rb"):  # an open device stays attached
+                if device + ":" in _run("losetup", "--associated", str(self.image)) and self._mount_from(device):
+                    return
+        device = _run("losetup", "--find", "--show", str(self.image)).strip()
+        try:
+            _run("mount", device, str(self.place))
+        finally:
+            _run("losetup", "--detach", device)  # takes effect when it is unmounted
+
+    def _mount_from(self, device: str) -> bool:
+        _run("mount", device, str(self.place))
+        try:
+            os.utime(self.place)
+        except OSError:
+            _run("umount", "-l", str(self.place))
+            return False
+        return True
 
     def unmount(self) -> None:
         """The directory is an empty one."""
@@ -118,18 +139,6 @@ class LoopDisk:
                     raise
                 time.sleep(0.1)
         self.mount()
-        try:
-            os.utime(self.place)
-        except OSError:
-            # A mount namespace that was made meanwhile keeps the broken file system alive on its loop device. That one
-            # writes nothing any more, so the image can be mounted through another device.
-            _run("umount", str(self.place))
-            attach = ("losetup", "--find", "--show", str(self.image))
-            device = subprocess.run(attach, capture_output=True, text=True, check=True).stdout.strip()
-            try:
-                _run("mount", device, str(self.place))
-            finally:
-                _run("losetup", "--detach", device)  # takes effect when it is unmounted
 
 
 class SharingDisk(LoopDisk):
@@ -186,7 +195,8 @@ class ThinDisk(LoopDisk):
         self._eater.unlink(missing_ok=True)
 
 
-def _run(*command: str) -> None:
+def _run(*command: str) -> str:
     done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode:
         raise OSError(f"{' '.join(command)}: {done.stderr.decode(errors='replace').strip()}")
+    return done.stdout.decode()
