@@ -143,7 +143,9 @@ def test_commands_beside_a_host_that_is_down(hosts):
             works()
         # This waits for the absent host, so the operator interrupts it, and repeats it at the end.
         replacing = "dog node md replace --erase /dev/sdb /dev/sdc"
-        hosts.run(2, f"{replacing} >/dev/null 2>&1 & until dog node states | grep draining; do sleep 1; done; kill $!")
+        under_way = "dog node states | grep draining || grep Filling /run/shown"  # a drain may end between two polls
+        waiting = "kill -0 $! && sleep 1 || { cat /run/shown; exit 1; }"
+        hosts.run(2, f"{replacing} >/run/shown 2>&1 & until {under_way}; do {waiting}; done; kill $!")
         works()
         hosts.cast = {2: 3}
         hosts.follow(blocks("runbooks.md", "## Replace a host")[1])
