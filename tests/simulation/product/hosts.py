@@ -127,11 +127,11 @@ class Machine(Host):
         path = f"/srv/disk{len(self.disks)}"
         self.disks[path] = FileSystem(self, DISK_BYTES)
         self._put(path, self.disks[path].root)
-        self._list_mounts()
+        self.list_mounts()
         return path
 
-    def _list_mounts(self):
-        mounts = [*((path, "ext4") for path in self.disks), ("/dev/shm", "tmpfs")]
+    def list_mounts(self):
+        mounts = [*((path, "ext4") for path, disk in self.disks.items() if disk.is_mounted), ("/dev/shm", "tmpfs")]
         self.write("/proc/self/mountinfo", "".join(f"1 1 8:1 / {at} rw - {kind} none rw\n" for at, kind in mounts))
 
     def configure(self, cluster):
@@ -168,7 +168,7 @@ class Machine(Host):
         self.boots += 1
         self.powered, self.booted_s = True, kernel.now - 20
         self.write("/proc/sys/kernel/random/boot_id", f"{self.name}-{self.boots}\n")
-        self._list_mounts()
+        self.list_mounts()
 
     def cut_power(self, survival):
         """The host stays down until ``restore_power`` has been called as often."""

@@ -52,7 +52,8 @@ class LostDisks:
                 if getattr(getattr(one, "inode", None), "system", None) is disk:
                     dead = DeadFile(FileSystem(host, DISK_BYTES))
                     one.inode, dead.opened, one.inode.opened = dead, 1, one.inode.opened - 1
-            host.disks[path] = hole
+            host.disks[path], hole.is_mounted = hole, how == "dies"
+            host.list_mounts()
             disk.root.cover = DeadDirectory(hole) if how == "dies" else hole.root
 
         self._strike(host, f"{host.name}:{path} {how}", take_away)
@@ -75,6 +76,7 @@ class LostDisks:
         world.note(f"{host.name}:{path} {'is blank' if is_replaced else 'is back'}")
         host.disks[path] = disk
         host.mount(path, disk.root)
+        host.list_mounts()
         if is_replaced:
             plug_again(world, host, path)
         world.lost_disks.remove((host, path))

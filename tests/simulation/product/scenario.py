@@ -113,6 +113,8 @@ class Scenario:
                 elif found := re.search(r"(/srv/[\w/.]+)(?:: it)? is damaged.* [Dd]elete it", said):
                     self.world.note(f"the operator removes {host.name}:{found[1]}")
                     host.remove(found[1])
+                elif "is not mounted" in said:
+                    continue  # the disk comes back, or a blank one does
                 elif found := re.search(rf"touch (/\S+/{ACCEPT_FILE})", said):
                     self.world.note(f"the operator creates {host.name}:{found[1]}")
                     host.write(found[1], "")

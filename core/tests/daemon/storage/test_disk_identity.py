@@ -208,6 +208,22 @@ def test_empty_base_directory(host):
     assert host.used() == {"one", "two"}
 
 
+def test_new_base_directory_and_a_missing_mount(tmp_path, monkeypatch):
+    """The records of the disks are gone, and yet the empty mount point does not pass for a new disk."""
+    monkeypatch.setattr(disk_survey, "mount_point", lambda path: path)
+    host = Host(tmp_path)
+    empty(host.base)
+    empty(host.two)
+    (host.base / "sheepdog-accept").touch()
+    assert host.used() == {"one", "two"}
+
+    monkeypatch.setattr(disk_survey, "mount_point", lambda path: "/" if path == str(host.two) else path)
+
+    host.refused("two is not mounted")
+    (host.two / "sheepdog-accept").touch()
+    assert host.used() == {"one", "two"}
+
+
 def test_plugged_and_unplugged_disks(host):
     """Both survive a restart with the same command line, and so does the failure of a disk."""
     three = host.one.with_name("three")

@@ -41,6 +41,7 @@ class FileSystem:
         self.device, self.inodes = next(_devices), itertools.count(2)
         self.total_pages, self.used_pages = size_bytes // PAGE, 0
         self.foreign_pages = 0  # another program has taken them
+        self.is_mounted = True  # otherwise it stands for an empty mount point
         self.flush_s = FLUSH_S
         self.hangs = None
         """``"device"``: flushes wait. ``"frozen"``: all changes wait too."""

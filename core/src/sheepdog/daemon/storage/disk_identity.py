@@ -252,7 +252,8 @@ class FileIdentity(Identity):
     def _write_host_file(self) -> None:
         path = host_file_path(self._config)
         seen = list(self.record.seen)[-SEEN_MAX:]  # those that have joined last
-        wanted = HostFile(self.base, self.record.address, " ".join(peers_of(self.record)), " ".join(sorted(seen)))
+        peers, mounts = peers_of(self.record), {path: disk.mount for path, disk in self.disks().items()}
+        wanted = HostFile(self.base, self.record.address, " ".join(peers), " ".join(sorted(seen)), mounts)
         if path is None or self._config.gateway or wanted == self._host_file:
             return
         self._host_file = wanted

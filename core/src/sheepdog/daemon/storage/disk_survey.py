@@ -111,6 +111,7 @@ def survey(config: SheepConfig, *, writes: bool = False) -> Survey:
         if not ctime and not found.accepted:
             _refuse_lost_base(config)
             _note_foreign_files(config, found)
+        _refuse_empty_mount_points(config)
         found.disks = {path: new_disk(path) for path in config.disks}
     return found
 
@@ -137,6 +138,17 @@ def _refuse_lost_base(config: SheepConfig) -> None:
             raise DirectoryRefused(
                 f"the disk {path} contains objects, but the base directory {base} is empty or missing. Mount the base "
                 f"directory, or put back the right disk. To start as a new host, which erases the disks: {accept}"
+            )
+
+
+def _refuse_empty_mount_points(config: SheepConfig) -> None:
+    """A new base directory has no records of the disks, but the host file still says where they were mounted."""
+    host_file = read_host_file(config)
+    for path, mount in host_file.mounts.items() if host_file is not None else ():
+        is_named = path in config.disks and not path.startswith(f"{config.base}/")
+        if is_named and _is_unmounted(path, DiskRecord(mount=str(mount))) and not _has(path, ACCEPT_FILE):
+            raise DirectoryRefused(
+                f"the disk {path} is not mounted. Mount it, or remove it from {config.file}. {_replace_it(path)}"
             )
 
 

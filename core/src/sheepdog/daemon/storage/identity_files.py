@@ -12,7 +12,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, TypeVar
 
 from sheepdog.daemon.config import SheepConfig
@@ -54,12 +54,14 @@ class HostFile:
 
     :param peers: a few members, to which the sheep reports why it does not start.
     :param seen: many members, at which the cluster driver can search for the cluster.
+    :param mounts: as ``DiskRecord.mount``, by the path of each disk.
     """
 
     base: str = ""
     address: str = ""
     peers: str = ""
     seen: str = ""
+    mounts: dict[str, str] = field(default_factory=dict)
 
     @property
     def hosts(self) -> list[str]:
