@@ -227,6 +227,32 @@ def test_snapshots_while_the_good_block_is_away(on_disk, hosts, redundancy, abse
     on_disk(scenario, hosts, redundancy)
 
 
+@pytest.mark.parametrize(("is_torn", "content"), [(True, b"n"), (False, b"n"), (True, b"\0")])
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_a_lost_checksum_while_the_other_host_is_away(on_disk, hosts, is_torn, content):
+    """A torn record had the new checksum. Without one, or with zeros, the equal block may as well be an old one."""
+
+    async def scenario(simulation, disk):
+        (torn, away), block = disk.hosts, content * BLOCK
+        disk.shard(torn).overwrite(block, BAD * BLOCK)
+        disk.stores[away].write(ShardKey(disk.oid, REPLICA), block, offset_bytes=BAD * BLOCK, durable=True)
+        disk.blocks[BAD] = block
+        simulation.nodes[torn].notes.progress.unproven = is_torn
+        await simulation.kill(away)
+        await trio.sleep(30)
+        await api(simulation, torn).take_snapshot("disk", "first")
+        await disk.write(0, b"w" * BLOCK)
+        assert await disk.lost() == {BAD}
+
+        await simulation.restart(away)
+        await simulation.settled()
+        await disk.scrub()
+
+        assert await disk.lost() == (set() if is_torn and any(content) else {BAD})
+
+    on_disk(scenario, hosts, "2")
+
+
 @pytest.mark.parametrize(("hosts", "redundancy"), [(2, "2"), (3, "2:1")])
 def test_a_write_after_a_snapshot(on_disk, hosts, redundancy):
     """The copy of an object with a lost block has that lost block, and nothing else is lost."""
@@ -299,6 +325,26 @@ def test_an_unreadable_sector_and_a_reboot(on_disk, monkeypatch, hosts, redundan
         await simulation.restart(disk.hosts[1])
         await simulation.settled()
         await disk.health()
+        assert not await disk.lost() and not any(disk.bad_blocks())
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(3, "2"), (4, "2:1")])
+def test_an_unreadable_sector_without_a_checksum_during_a_move(on_disk, monkeypatch, hosts, redundancy):
+    """Nothing can prove the shard that is still on its former node, but the search knows that it is current."""
+    sectors = BadSectors(monkeypatch)
+
+    async def scenario(simulation, disk):
+        disk.shard(disk.hosts[0])
+        disk.stores[disk.hosts[0]].engine._disks.open[0].checkpoint()
+        disk.shard(disk.hosts[0]).forget_checksums()
+        sectors.spoil(*disk.shard(disk.hosts[0]).place(BAD * BLOCK))
+        await api(simulation, 0).drain_host(simulation.nodes[disk.hosts[-1]].node.id.text)
+        await trio.sleep(10)
+        await simulation.settled()
+        await disk.scrub()
+
         assert not await disk.lost() and not any(disk.bad_blocks())
 
     on_disk(scenario, hosts, redundancy)

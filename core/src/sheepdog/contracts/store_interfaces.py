@@ -311,6 +311,8 @@ class ChecksummedStore(OrderedCommits):
     def bad_blocks(self, key: ShardKey, *, epoch: int | None = None) -> dict[int, int]:
         """The stored checksum of each block that differs from it, by the block's number. Reads the whole version.
 
+        It is 0 for an unreadable block whose checksum is unknown.
+
         The other blocks stay readable and writable, and a write of a whole bad block repairs it. Core takes any content
         with that checksum for the right one. So a write to a part of a bad block either raises ``ShardCorrupt``, or
         leaves it bad with another checksum. Core creates shards with bad blocks by ``Incoming.write_with_checksums``.

@@ -79,6 +79,6 @@ def test_progress_keeps_its_stored_keys(tmp_path):
 
     assert json.loads(read_state_file(str(tmp_path), "recovery.state")) == {
         "ctime": 5, "gathered": 3, "retired": 0, "lossy": 0, "disabled": False, "disks": [], "gathered_with": {"a": 2},
-        "lowered": [], "standby": 0, "standby_zones": 0, "unproven": False, "doubted": 0,
+        "lowered": [], "standby": 0, "standby_zones": 0, "unproven": False, "doubted": 0, "proven": 0,
     }  # fmt: skip
     assert recovery_notes.read_progress(str(tmp_path)) == progress

@@ -124,8 +124,13 @@ def _load_readable(
         if unreadable is RAISE:
             raise BadBlock(first + block, f"cannot be read from {disk.files.path(layout.slots[layers[block]] >> 32)}")
         if sums[block] in (0, UNKNOWN):
-            sums[block] = sum_of(buffer[block << 12 : block + 1 << 12]) ^ 0xAAAAAAAA
+            sums[block] = wrong_checksum(buffer[block << 12 : block + 1 << 12])
     return sums
+
+
+def wrong_checksum(block: memoryview) -> int:
+    """Keeps an unreadable block bad that had no checksum."""
+    return sum_of(block) ^ 0xAAAAAAAA
 
 
 def _read_by_block(

@@ -31,9 +31,12 @@ def parts(
 
 
 def bad_blocks(disk: PackDisk, layout: Layout) -> dict[int, int]:
-    """The checksums of the blocks that differ from them, by block."""
-    found = parts(disk, layout, reading.FILL)
-    return {first + at: sums[at] for first, content, sums in found for at in mismatches(content, sums)}
+    """The checksums of the blocks that differ from them, by block; 0 for an unreadable one without any."""
+    return {
+        first + at: 0 if sums[at] == reading.wrong_checksum(content[at << 12 : at + 1 << 12]) else sums[at]
+        for first, content, sums in parts(disk, layout, reading.FILL)
+        for at in mismatches(content, sums)
+    }
 
 
 def accept(disk: PackDisk, name: Name, layout: Layout, digest: bytes) -> bool:

@@ -152,6 +152,13 @@ class BlocksQuery(Query):
     blocks: Sequence[int]
 
 
+@dataclass(frozen=True)
+class GoodBlocksQuery(BlocksQuery):
+    """As ``BlocksQuery``, but a bad block is sent as an empty one."""
+
+    do = "good-blocks"
+
+
 def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlocksQuery | BlocksQuery:
     """The query that recovery has to answer. The census answers an ``ObjectsQuery``.
 
@@ -191,10 +198,11 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlo
         case BadBlocksQuery.do:
             oid, index = within(fields.get("oid"), 0, 1 << 64), within(fields.get("index"), -1, 32)
             return BadBlocksQuery(number("epoch"), oid, index, number("since"))
-        case BlocksQuery.do:
+        case BlocksQuery.do | GoodBlocksQuery.do:
             oid, shards = within(fields.get("oid"), 0, 1 << 64), within(fields.get("shards"), 0, 32)
             blocks = [within(block, 0, 1 << 20) for block in messages.sequence(fields, "blocks")[:BLOCKS_MAX]]
-            return BlocksQuery(number("epoch"), oid, shards, blocks)
+            kind = BlocksQuery if fields["do"] == BlocksQuery.do else GoodBlocksQuery
+            return kind(number("epoch"), oid, shards, blocks)
     raise InvalidParameters("unknown question of a census")
 
 

@@ -27,7 +27,7 @@ import logging
 import os
 import threading
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from itertools import chain, islice
 from struct import Struct
@@ -74,6 +74,7 @@ class Progress:
     :param standby_zones: the zones of the kept ring for which it has them.
     :param unproven: a write log was torn, and no epoch has become clean since (``unproven``).
     :param doubted: until then, stale versions up to this epoch may lack writes, because a log was damaged.
+    :param proven: the clean epoch that has last ended ``unproven``.
     :param lowered: the epoch, the vid and the new replica count of each reduction that is not checked yet. The list is
         replaced and never changed, because a worker thread may be saving it.
     """
@@ -90,6 +91,12 @@ class Progress:
     standby_zones: int = 0
     unproven: bool = False
     doubted: int = 0
+    proven: int = 0
+
+    def was_torn(self, removed: Container[str]) -> bool:
+        """Whether a node that may have the write of a torn record has yet to compare its replicas with ours."""
+        behind = (node for node, epoch in self.clean_epoch_of.items() if epoch < self.proven)
+        return self.unproven or any(node not in removed for node in behind)
 
     def unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """In their order, the unchecked epochs before ``last``, and the lowered replica counts (by vid) up to it."""

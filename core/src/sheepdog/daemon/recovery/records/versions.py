@@ -188,10 +188,11 @@ class VersionReader:
         """As ``read``, but gives the fingerprints of all blocks."""
         return self._of_version(key, epoch, partial(printer.of_shard, self._store(), key))
 
-    def read_bad_blocks(self, key: ShardKey, epoch: int) -> tuple[tuple[int, BadBlocks] | None, int]:
+    def read_bad_blocks(self, key: ShardKey, epoch: int, *, was_torn: bool) -> tuple[tuple[int, BadBlocks] | None, int]:
         """As ``read``, but gives the size and the bad blocks."""
         store = self._store()
-        return self._of_version(key, epoch, lambda one: (size_of(store, key, one), bad_blocks.find(store, key, one)))
+        find = partial(bad_blocks.find, store, key, was_torn=was_torn)
+        return self._of_version(key, epoch, lambda one: (size_of(store, key, one), find(one)))
 
     def reserved(self, key: ShardKey, version: int) -> bool:
         """Whether the version's space is preallocated in a thin store."""

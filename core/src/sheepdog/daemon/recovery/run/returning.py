@@ -171,7 +171,10 @@ class SavedProgress(Part):
 
     def end_doubt(self) -> None:
         """Records that no replica is unproven, and saves the progress in the background."""
-        self._shared.progress.unproven, self._shared.progress.doubted = False, 0
+        progress = self._shared.progress
+        if progress.unproven:
+            progress.proven = progress.clean_epoch
+        progress.unproven, progress.doubted = False, 0
         self._unproven.doubt_all(False)
         self.save_soon()
 

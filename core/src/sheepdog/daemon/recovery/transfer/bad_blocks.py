@@ -6,6 +6,9 @@ it stands for. So reads of it fail, the rest of the shard works, and a write of 
 The right content may turn up later, on a node that returns, and is then recognized by its checksum. A replica's
 placeholder has that checksum as its own. That of a rebuilt erasure-coded block is unknown, so its placeholder lists the
 checksums of the same block in the other shards, which determine it.
+
+After a torn log, a block may be bad only because the lost record had its new checksum. The checksum of its content is
+then listed too (``as_found``).
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from struct import error as StructError
 
 import cbor2
 
-from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.contracts.store_interfaces import ChecksummedStore
 from sheepdog.daemon.recovery.decide.answers import BadBlocks, Checksums
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of
@@ -28,6 +31,7 @@ from sheepdog.errors import InvalidParameters, ObjectNotFound
 WITH_BAD_BLOCKS = 0xFFFFFFFD  # in place of the base of a patch (``patch``)
 
 _MAGIC = b"sheepdog: this block is lost\n"
+_INVERSE = 0xFFFFFFFF
 _COUNT, _PAIR = Struct("<H"), Struct("<bI")
 
 
@@ -43,21 +47,41 @@ def read_block(store: LocalStore, key: ShardKey, epoch: int | None, block: int) 
     return bytes(buffer[: _engine(store).read_unverified(key, epoch, buffer, offset_bytes=block << 12)])
 
 
-def read_blocks(store: LocalStore, key: ShardKey, epoch: int | None, blocks: Sequence[int]) -> list[bytes]:
-    """As ``read_block``; the list is empty if there is no such version."""
+def read_blocks(
+    store: LocalStore, key: ShardKey, epoch: int | None, blocks: Sequence[int], *, only_good: bool = False
+) -> list[bytes]:
+    """As ``read_block``; the list is empty if there is no such version.
+
+    :param only_good: a bad block is empty.
+    """
     try:
-        return [read_block(store, key, epoch, block) for block in blocks]
+        bad = _engine(store).bad_blocks(key, epoch=epoch) if only_good else {}
+        return [b"" if block in bad else read_block(store, key, epoch, block) for block in blocks]
     except ObjectNotFound:
         return []
 
 
-def find(store: LocalStore, key: ShardKey, epoch: int | None) -> BadBlocks:
-    """The bad blocks of the live shard, or of a stale version."""
-    bad = _engine(store).bad_blocks(key, epoch=epoch)
-    return {block: _checksums(key.index, read_block(store, key, epoch, block), stored) for block, stored in bad.items()}
+def find(store: LocalStore, key: ShardKey, epoch: int | None, *, was_torn: bool) -> BadBlocks:
+    """The bad blocks of the live shard, or of a stale version.
+
+    :param was_torn: a record that this node has lost may have had the checksums of some blocks.
+    """
+    return {
+        block: _checksums(key.index, read_block(store, key, epoch, block), stored, was_torn)
+        for block, stored in _engine(store).bad_blocks(key, epoch=epoch).items()
+    }
 
 
-def _checksums(index: int, data: bytes, stored: int) -> Checksums:
+def as_found(data: Buffer) -> Checksums:
+    """Stands for this content among the checksums of a block, in a form that release 1.4 can pass on.
+
+    Neither entry matches the content, so they prove nothing by themselves. Each is the inverse of the other.
+    """
+    half = sum_of(data) ^ 0xFFFF
+    return frozenset([(REPLICA, half), (REPLICA, half ^ _INVERSE)])
+
+
+def _checksums(index: int, data: bytes, stored: int, was_torn: bool) -> Checksums:
     """What a bad block with that content and that stored checksum says about the right content."""
     if data.startswith(_MAGIC):
         with suppress(StructError):
@@ -65,14 +89,18 @@ def _checksums(index: int, data: bytes, stored: int) -> Checksums:
             listed = frozenset(_PAIR.iter_unpack(data[at : at + count * _PAIR.size]))
             if _placeholder(index, listed, len(data)) == (data, stored):  # any write changes the checksum
                 return listed
-    return frozenset([(index, stored)])
+    if not stored:
+        return frozenset()
+    may_be_newer = was_torn and index == REPLICA and any(data)  # zeros are also what a damaged file has
+    return frozenset([(index, stored), *(as_found(data) if may_be_newer else ())])
 
 
 def _placeholder(index: int, checksums: Checksums, length: int) -> tuple[bytes, int]:
     """Its content, and the checksum that it gets."""
     listed = b"".join(_PAIR.pack(*pair) for pair in sorted(checksums))
     data = (_MAGIC + _COUNT.pack(len(checksums)) + listed).ljust(length, b"\0")[:length]
-    return data, min((one for its, one in checksums if its == index), default=sum_of(data) ^ 0x55555555)
+    own = (one for its, one in checksums if its == index and (its, one ^ _INVERSE) not in checksums)
+    return data, min(own, default=sum_of(data) ^ 0x55555555)
 
 
 def pack(content: Buffer, bad: BadBlocks, *, verified: bool, reserved: bool) -> bytes:

@@ -19,7 +19,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums
-from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery
+from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery, GoodBlocksQuery
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer import bad_blocks
@@ -110,9 +110,11 @@ class Salvage(Part):
             sources = [one for one in present if one is not None]
             if placement.identical and oid in self._unproven:
                 sources.reverse()  # ours, which may lack a write, counts last
+            skip_own = present[nodes.index(self._state.me.id)] is None
             if len(sources) < placement.scheme.shards_to_read:
-                skip_own = present[nodes.index(self._state.me.id)] is None
                 sources = await self._search(oid, placement, skip_own=skip_own)
+            elif len(sources) < len(present) and not all(all(one.bad.values()) for one in sources):
+                sources += await self._not_moved_yet(oid, placement, skip_own=skip_own)
         except NotUnderstood:
             return None
         if not sources:
@@ -139,6 +141,19 @@ class Salvage(Part):
         if len(found.parts) < need or not await self._references.again(oid, found.version):
             return []
         return [one for index, (node, _) in found.sources.items() if (one := _shard(index, answers[node, index]))]
+
+    async def _not_moved_yet(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
+        """The current shards that are still on their former nodes. No checksum may be left that could prove them."""
+        answers: dict[tuple[NodeId, int], Answer] = {}
+
+        async def ask(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
+            answer = answers[node, key.index] = await self._finder.ask(node, key, placement, older)
+            return answer
+
+        found = await self._finder.find(oid, placement, placement.scheme.shards_to_read, skip_own=skip_own, ask=ask)
+        current = set(zip(placement.replica_nodes, indexes(placement), strict=True))
+        former = [(node, index) for index, (node, _) in found.sources.items() if (node, index) not in current]
+        return [one for at in former if not answers[at].suspect and (one := _shard(at[1], answers[at]))]
 
     async def _read(self, node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
         """As ``Finder.ask``, but it also returns the good blocks of a corrupt shard.
@@ -181,7 +196,14 @@ class Salvage(Part):
         open_rows = [block for block, (intact, _) in rows.items() if len(intact) < len(base)]
         for first in range(0, len(open_rows), BLOCKS_MAX):
             blocks = open_rows[first : first + BLOCKS_MAX]
-            for block, candidates in zip(blocks, await self._candidates(oid, placement, blocks), strict=True):
+            if placement.identical and any(len(rows[block][1]) > 1 for block in blocks):
+                # A write whose record was torn may have reached another node too, which has kept its checksum.
+                offered = await self._candidates(GoodBlocksQuery, oid, placement, blocks)
+                for block, good in zip(blocks, offered, strict=True):
+                    known = rows[block][1]
+                    rows[block] = {at: data for at, data in good if bad_blocks.as_found(data) <= known}, known
+            offered = await self._candidates(BlocksQuery, oid, placement, blocks)
+            for block, candidates in zip(blocks, offered, strict=True):
                 fitting = [pair for pair in candidates if len(pair[1]) == len(base[0].block(block))]
                 rows[block] = await self._executor.run(partial(solve, scheme, *rows[block], fitting)), rows[block][1]
 
@@ -202,9 +224,11 @@ class Salvage(Part):
 
         return await self._executor.run(lambda: [compute(*target) for target in targets])
 
-    async def _candidates(self, oid: int, placement: Placement, blocks: list[int]) -> list[list[tuple[int, bytes]]]:
+    async def _candidates(
+        self, kind: type[BlocksQuery], oid: int, placement: Placement, blocks: list[int]
+    ) -> list[list[tuple[int, bytes]]]:
         """For each of these blocks, what the members have there, with the shard index."""
-        query = BlocksQuery(self._state.epoch, oid, 0 if placement.identical else placement.copies, blocks)
+        query = kind(self._state.epoch, oid, 0 if placement.identical else placement.copies, blocks)
 
         async def ask(node: NodeId) -> Fields:
             try:
@@ -236,7 +260,8 @@ class Salvage(Part):
         return await self._executor.run(partial(self._list_bad_blocks, key, query.since))
 
     def _list_bad_blocks(self, key: ShardKey, since: int) -> Fields:
-        found, version = self._reader.read_bad_blocks(key, since)
+        was_torn = self._shared.progress.was_torn(self._shared.removed_nodes)
+        found, version = self._reader.read_bad_blocks(key, since, was_torn=was_torn)
         size, bad = found or (0, {})
         return {
             "version": version, "size": size, "bad": bad_blocks.pack_list(bad),
@@ -253,11 +278,12 @@ class Salvage(Part):
 
     def _read_versions(self, query: BlocksQuery, oid: int) -> Versions:
         keys = [ShardKey(oid, index) for index in range(query.shards)] or [ShardKey(oid)]
+        read = partial(bad_blocks.read_blocks, self._shards.store, only_good=isinstance(query, GoodBlocksQuery))
         return [
             (key.index, blocks)
             for key in keys
             for epoch in (None, *self._index.epochs(key))
-            if (blocks := bad_blocks.read_blocks(self._shards.store, key, epoch, query.blocks))
+            if (blocks := read(key, epoch, query.blocks))
         ]
 
 
