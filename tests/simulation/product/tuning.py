@@ -22,7 +22,7 @@ from sheepdog_store_packs import databases, emptying, log, merging, reclaim
 
 from .system.kernel import kernel
 
-UNDO_BYTES_MIN = 2 << 20  # as in a real node, the largest batch of writes fits
+UNDO_OBJECTS = 2  # the least size of the log. As in a real node, a file takes the old and new bytes of any change
 
 
 class NoCipher:
@@ -84,7 +84,8 @@ def prepare():
 
 
 def tune(plan):
-    _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=max(plan.log_bytes, UNDO_BYTES_MIN)))
+    undo_bytes = max(plan.log_bytes, UNDO_OBJECTS * plan.object_bytes)
+    _replace(opening, "SmallWriteLog", partial(opening.SmallWriteLog, size_bytes=undo_bytes))
     _replace(log, "LOG_BYTES", plan.log_bytes)
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
