@@ -78,6 +78,8 @@ CASES = {
     "the own lack proves": ("ab cd", "ac", {"a": 1}, {"lacking": (IDS["c"], 1)}, "from a"),
     "a silent node": ("ab cd", "ac", {"a": 1, "c": SILENT}, {}, "silent c"),
     "a silent node is not needed": ("cd", "cd", {"c": SILENT, "d": LIVE}, {}, "from d"),
+    "unless its stale one comes first": ("ab cd", "abc", {"a": SILENT, "b": 1}, {}, "silent a"),
+    "a later stale one is not": ("ab cd", "abc", {"a": 1, "b": SILENT}, {}, "from a"),
     "corrupt everywhere": ("cd", "cd", {"c": CORRUPT, "d": CORRUPT}, {}, "lost"),
     "corrupt, and newer than the rest": ("ab cd", "ac", {"a": 1, "c": CORRUPT}, {"removed": "d"}, "lost"),
     "corrupt, and another is absent": ("cd", "c", {"c": CORRUPT}, {}, "awaits d"),

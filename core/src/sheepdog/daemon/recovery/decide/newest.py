@@ -8,6 +8,9 @@ of an epoch are absent, they may have newer data than any that can be found, so 
 must be neither served nor deleted until one of these nodes returns. If the operator has removed them all, their writes
 are given up and the search continues, unless it would mix shards from before and after them.
 
+The stale replicas of one epoch may differ by an interrupted write, and no resync follows. All nodes must therefore take
+the same one, so the search waits for a silent node that comes earlier.
+
 An epoch that no member has logged is doubtful in the same way while a member of the next one is absent: only absent
 nodes took part in it then. This holds in a thin cluster, from the last clean epoch on.
 
@@ -197,6 +200,8 @@ class _Walk:
                 continue
             elif answer.content is None:
                 is_unchanged |= epoch > answer.lossy
+            elif search.is_replica and answer.version < LIVE and any(one in found.silent for _, one in turns[:turn]):
+                return False
             elif (
                 search.is_replica and search.epoch <= answer.version < LIVE and turn < first_turns
                 and (is_troubled or any(other != skipped for _, other in turns[turn + 1 :]))
