@@ -18,7 +18,7 @@ from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums
+from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums, Found
 from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery, GoodBlocksQuery
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import Part
@@ -27,7 +27,7 @@ from sheepdog.daemon.recovery.transfer.asking import NotUnderstood, require_chec
 from sheepdog.daemon.recovery.transfer.block_solver import checksums_of_row, solve
 from sheepdog.daemon.recovery.transfer.coded import shard_from
 from sheepdog.daemon.recovery.transfer.differences import runs_of
-from sheepdog.daemon.recovery.transfer.fetch import Finder, indexes
+from sheepdog.daemon.recovery.transfer.fetch import Ask, Finder, indexes
 from sheepdog.daemon.recovery.transfer.patch import Patch, placed
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
@@ -130,30 +130,33 @@ class Salvage(Part):
 
     async def _search(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
         """As many shards of the newest version as are needed to read it, or none."""
-        answers: dict[tuple[NodeId, int], Answer] = {}
-
-        async def read(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
-            answer = answers[node, key.index] = await self._read(node, key, placement, older)
-            return answer
-
-        need = placement.scheme.shards_to_read
-        found = await self._finder.find(oid, placement, need, skip_own=skip_own, ask=read)
-        if len(found.parts) < need or not await self._references.again(oid, found.version):
+        found, answers = await self._find(oid, placement, self._read, skip_own=skip_own)
+        if len(found.parts) < placement.scheme.shards_to_read or not await self._references.again(oid, found.version):
             return []
-        return [one for index, (node, _) in found.sources.items() if (one := _shard(index, answers[node, index]))]
+        return [one for (_, index), answer in answers.items() if (one := _shard(index, answer))]
 
     async def _not_moved_yet(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
         """The current shards that are still on their former nodes. No checksum may be left that could prove them."""
+        _, answers = await self._find(oid, placement, self._finder.ask, skip_own=skip_own)
+        current = set(zip(placement.replica_nodes, indexes(placement), strict=True))
+        return [
+            one
+            for (node, index), answer in answers.items()
+            if (node, index) not in current and not answer.suspect and (one := _shard(index, answer))
+        ]
+
+    async def _find(
+        self, oid: int, placement: Placement, ask: Ask, *, skip_own: bool
+    ) -> tuple[Found, dict[tuple[NodeId, int], Answer]]:
+        """As ``Finder.find``, with the whole answer of each source, by node and shard index."""
         answers: dict[tuple[NodeId, int], Answer] = {}
 
-        async def ask(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
-            answer = answers[node, key.index] = await self._finder.ask(node, key, placement, older)
+        async def noting(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
+            answer = answers[node, key.index] = await ask(node, key, placement, older)
             return answer
 
-        found = await self._finder.find(oid, placement, placement.scheme.shards_to_read, skip_own=skip_own, ask=ask)
-        current = set(zip(placement.replica_nodes, indexes(placement), strict=True))
-        former = [(node, index) for index, (node, _) in found.sources.items() if (node, index) not in current]
-        return [one for at in former if not answers[at].suspect and (one := _shard(at[1], answers[at]))]
+        found = await self._finder.find(oid, placement, placement.scheme.shards_to_read, skip_own=skip_own, ask=noting)
+        return found, {(node, index): answers[node, index] for index, (node, _) in found.sources.items()}
 
     async def _read(self, node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
         """As ``Finder.ask``, but it also returns the good blocks of a corrupt shard.
