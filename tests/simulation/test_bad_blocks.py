@@ -76,6 +76,13 @@ class Disk:
     def spoil(self, host, block=BAD):
         self.shard(host).overwrite(b"rotten", block * BLOCK)
 
+    def lose_with_checksum(self, host, sectors):
+        """The block becomes unreadable, and nothing is left by which its content could be recognized."""
+        self.shard(host)
+        self.stores[host].engine._disks.open[0].checkpoint()
+        self.shard(host).forget_checksums()
+        sectors.spoil(*self.shard(host).place(BAD * BLOCK))
+
     def bad_blocks(self):
         """Of each live shard."""
         stores = [self.stores[node.number].engine for node in self.simulation.running()]
@@ -336,16 +343,48 @@ def test_an_unreadable_sector_without_a_checksum_during_a_move(on_disk, monkeypa
     sectors = BadSectors(monkeypatch)
 
     async def scenario(simulation, disk):
-        disk.shard(disk.hosts[0])
-        disk.stores[disk.hosts[0]].engine._disks.open[0].checkpoint()
-        disk.shard(disk.hosts[0]).forget_checksums()
-        sectors.spoil(*disk.shard(disk.hosts[0]).place(BAD * BLOCK))
+        disk.lose_with_checksum(disk.hosts[0], sectors)
         await api(simulation, 0).drain_host(simulation.nodes[disk.hosts[-1]].node.id.text)
         await trio.sleep(10)
         await simulation.settled()
         await disk.scrub()
 
         assert not await disk.lost() and not any(disk.bad_blocks())
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize(
+    ("hosts", "redundancy", "bad", "away"), [(3, "2", 0, 1), (3, "2", 1, 0), (3, "2:1", 0, 1), (4, "2:1", 1, 0)]
+)
+def test_an_unreadable_sector_without_a_checksum_and_a_reboot(
+    on_disk, monkeypatch, hosts, redundancy, bad, away, returns
+):
+    """A write to the object waits for the other host, whose block nothing could prove later, or for its removal."""
+    sectors = BadSectors(monkeypatch)
+
+    async def scenario(simulation, disk):
+        absent, gateway = simulation.nodes[disk.hosts[away]], simulation.nodes[disk.hosts[bad]]
+        address = absent.node.id.text
+        disk.lose_with_checksum(gateway.number, sectors)
+        await simulation.kill(absent.number)
+        await trio.sleep(30)
+        guest = Guest(gateway.sheep, await gateway.sheep._guest_volumes(lambda: True).open("disk"))
+        disk.blocks[0] = b"n" * BLOCK
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(guest.write, 0, disk.blocks[0])
+            await trio.sleep(30)
+            if returns:
+                await simulation.restart(absent.number)
+            else:
+                await api(simulation, gateway.number).remove_host(address, lost=True, force=True)
+        await guest.volume.aclose()
+        await simulation.settled()
+        await disk.scrub()
+
+        assert await disk.lost() == (set() if returns else {BAD})
 
     on_disk(scenario, hosts, redundancy)
 

@@ -3,7 +3,8 @@
 A node lists the bad blocks of its shard, and the others are read as usual. For the bad ones, every member is asked for
 what it has at that place, in any version (``block_solver``). That includes related volumes, because a copy after a
 snapshot inherits a bad block. A block that cannot be determined stays bad in the new shards (``bad_blocks``), and the
-scrub tries it again when the members change.
+scrub tries it again when the members change. That needs checksums by which to recognize the right content. Without
+them, no shard is rebuilt while an absent node may have the block, so that the object does not change until it is back.
 """
 
 from __future__ import annotations
@@ -87,12 +88,13 @@ class Salvage(Part):
         return self._state.thin and bool(placement.identical or by_block)
 
     async def fetch(self, oid: int, placement: Placement) -> Shard | None:
-        """The replica that this node lacks, from damaged ones; ``None`` if none of them is known to be current."""
+        """The replica that this node lacks, from damaged ones; ``None`` unless it can be made from current ones."""
         try:
             sources = await self._search(oid, placement, skip_own=True) if self._is_usable(placement) else []
         except NotUnderstood:
             return None
-        return (await self._assemble(oid, placement, sources, [(sources[0].index, None)]))[0] if sources else None
+        wanted = await self._assemble(oid, placement, sources, [(sources[0].index, None)]) if sources else None
+        return wanted[0] if wanted else None
 
     async def plan(self, oid: int, placement: Placement) -> Repair | None:
         """As ``fetch``, for all replica nodes. The caller is alone in the object's queue, with no change undecided."""
@@ -117,9 +119,9 @@ class Salvage(Part):
                 sources += await self._not_moved_yet(oid, placement, skip_own=skip_own)
         except NotUnderstood:
             return None
-        if not sources:
+        targets = list(zip(order, present, strict=True))
+        if not sources or (wanted := await self._assemble(oid, placement, sources, targets)) is None:
             return None
-        wanted = await self._assemble(oid, placement, sources, list(zip(order, present, strict=True)))
         replacements = {
             at: new
             for at, (new, old) in enumerate(zip(wanted, present, strict=True))
@@ -136,13 +138,14 @@ class Salvage(Part):
         return [one for (_, index), answer in answers.items() if (one := _shard(index, answer))]
 
     async def _not_moved_yet(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
-        """The current shards that are still on their former nodes. No checksum may be left that could prove them."""
+        """The current shards on former nodes, or on nodes that have returned. Maybe no checksum can prove them."""
         _, answers = await self._find(oid, placement, self._finder.ask, skip_own=skip_own)
         current = set(zip(placement.replica_nodes, indexes(placement), strict=True))
         return [
             one
             for (node, index), answer in answers.items()
-            if (node, index) not in current and not answer.suspect and (one := _shard(index, answer))
+            if (node, index) not in current or answer.version < self._state.epoch
+            if not answer.suspect and (one := _shard(index, answer))
         ]
 
     async def _find(
@@ -188,8 +191,10 @@ class Salvage(Part):
 
     async def _assemble(
         self, oid: int, placement: Placement, sources: Sequence[Shard], targets: Sequence[tuple[int, Shard | None]]
-    ) -> list[Shard]:
+    ) -> list[Shard] | None:
         """The best content for each target, which is a shard index and what its node has now.
+
+        It is ``None`` if a new shard would give up a block for good that an absent node may have.
 
         :param sources: current shards, enough to read the object. Verified ones count first, and then intact ones.
         """
@@ -209,6 +214,11 @@ class Salvage(Part):
             for block, candidates in zip(blocks, offered, strict=True):
                 fitting = [pair for pair in candidates if len(pair[1]) == len(base[0].block(block))]
                 rows[block] = await self._executor.run(partial(solve, scheme, *rows[block], fitting)), rows[block][1]
+        is_unprovable = any(max(len(certain), len(dict(known))) < len(base) for certain, known in rows.values())
+        if is_unprovable and any(present is None for _, present in targets):
+            found = await self._finder.find(oid, placement, len(base), skip_own=False)
+            if found.awaited:
+                return None
 
         def compute(index: int, present: Shard | None) -> Shard:
             content, bad = bytearray(shard_from(scheme, {one.index: one.content for one in base}, index)), {}
