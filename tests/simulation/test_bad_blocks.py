@@ -1,6 +1,7 @@
 """A bad block costs that block or its stripe, and only while no host has it. The nodes have real stores."""
 
 import random
+from copy import copy
 from functools import partial
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.scrub import REWRITTEN_S
+from sheepdog.daemon.scrub.scrub import CATCH_UP_S, REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.fakes.bad_sectors import BadSectors
@@ -387,6 +388,31 @@ def test_an_unreadable_sector_without_a_checksum_and_a_reboot(
         assert await disk.lost() == (set() if returns else {BAD})
 
     on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize("cause", ["damaged side file", "another store"])
+def test_lost_checksums_are_replaced_soon(on_disk, cause):
+    """The node waits neither for the next pass nor for a restart. It opens another store when its disks return."""
+
+    async def scenario(simulation, disk):
+        await trio.sleep(2 * CATCH_UP_S)
+        store, sheep, key = disk.stores[0].engine, simulation.nodes[0].sheep, ShardKey(disk.oid, REPLICA)
+        if cause == "another store":
+            store.forget_checksums()
+            sheep.scrubber._shards.store = copy(sheep.scrubber._shards.store)
+        else:
+            directory = disk.shard(0).directory
+            store._disks.open[0].checkpoint()
+            for path in directory.glob("*.sums"):
+                path.write_bytes(b"rotten")
+            store.integrity.check()
+        assert not store.known(key)
+
+        await trio.sleep(2 * CATCH_UP_S)
+
+        assert store.known(key) and not sheep.scrubber.status()["started"]
+
+    on_disk(scenario, 2, "2")
 
 
 def test_a_passing_read_error_of_the_only_replica(on_disk, monkeypatch):

@@ -333,6 +333,11 @@ class ChecksummedStore(OrderedCommits):
         """Makes all checksums unknown, so that the scrub computes them again. Called before any other use."""
 
     @property
+    def checksum_losses(self) -> int:
+        """Changes when the store has lost checksums, so that core asks for ``unknown_keys`` again (since API 1.5)."""
+        return 0
+
+    @property
     def imports_checksums(self) -> bool:
         """Whether the store still needs ``StoreOptions.saved_checksums`` or ``StoreOptions.checksummed``."""
         return False

@@ -227,6 +227,10 @@ class PackedReads(ChecksummedStore, DirectFiles):
             return are_known(reading.all_checksums(*found))
         return False
 
+    @property
+    def checksum_losses(self) -> int:
+        return sum(disk.files.side.losses for disk in self._disks.open)
+
     def unknown_keys(self) -> Iterator[ShardKey]:
         for disk in self._disks.open:
             doubts, complete = disk.doubts, True

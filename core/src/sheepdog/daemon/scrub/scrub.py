@@ -11,6 +11,7 @@ position (``notes``), so that a restarted node resumes there.
 After a crash, shards may lack checksums: in packs those with a torn write, and in object files all that had just
 changed. If that happens to all replica nodes, no replica is verified, and one that gets corrupted counts as much as any
 other. So a node compares these shards soon after its start, and does not leave them to the next pass (``_catch_up``).
+It does so again when its disks have returned, or a file of checksums is lost.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FIRST_S = 600.0  # the earliest pass after a start; short, so that old stores get checksums soon
-CATCH_UP_S = 60.0  # from the start until shards without checksums are compared; at most a tenth of the interval
+CATCH_UP_S = 60.0  # between two checks for shards without checksums; at most a tenth of the interval
 PART_BYTES = 1 << 20
 BUSY_S = 0.01  # the pause while requests are in flight
 BUSY_MAX = 20  # the most pauses for one part, which leaves 5 MB/s in the worst case
@@ -116,7 +117,7 @@ class Scrubber:
         self._stop_asked = False
         self._queue = {ShardKey(oid, index): reason for oid, index, reason in self._notes.state.corrupt}  # to repair
         self._queued = anyio.Event()
-        self._unknown = 0  # shards without checksums that are still to be compared after the start
+        self._unknown = 0  # shards without checksums that are still to be compared
         self._told: set[tuple[ShardKey, int]] = set()  # stale versions that were reported as corrupt
         self._leftovers: dict[ShardKey, str] = {}  # corrupt shards that no volume needs, each with the reason
         self._due = 0.0  # by clock.time()
@@ -239,7 +240,7 @@ class Scrubber:
             tasks.start_soon(self._repair_all)
             tasks.start_soon(self._unlist_intact)
             if self._config.interval_s:
-                tasks.start_soon(self._catch_up)
+                tasks.start_soon(self._watch_checksums)
             while True:
                 with anyio.move_on_after(self._idle_s()):
                     await self._start_asked.wait()
@@ -264,12 +265,22 @@ class Scrubber:
 
     # ---- shards without checksums
 
+    async def _watch_checksums(self) -> None:
+        """Catches up once for each store that the node opens, and for each loss of checksums in it."""
+        assert self._shards is not None
+        # The jitter keeps nodes that started together from asking for the same comparison at the same moment.
+        pause_s, seen = min(CATCH_UP_S, self._config.interval_s / 10) * (1 + 0.5 * self._random.random()), None
+        while True:
+            await anyio.sleep(pause_s)
+            await self._calm()
+            if (now := (self._shards.store, self._shards.store.checksum_losses)) != seen:
+                seen = now
+                await self._catch_up()
+
     async def _catch_up(self) -> None:
-        """Compares the shards without checksums with those on other nodes, once. Pauses during a pass."""
+        """Compares the shards without checksums with those on other nodes. Pauses during a pass."""
         assert self._shards is not None
         store = self._shards.store
-        # The jitter keeps nodes that started together from asking for the same comparison at the same moment.
-        await anyio.sleep(min(CATCH_UP_S, self._config.interval_s / 10) * (1 + 0.5 * self._random.random()))
 
         def look_up() -> _Keys:
             found = _Keys()
@@ -277,7 +288,6 @@ class Scrubber:
                 found.add(key)
             return found
 
-        await self._calm()
         unknown = await self._from_store(look_up)
         if unknown is None:
             return

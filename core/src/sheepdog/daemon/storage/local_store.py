@@ -188,6 +188,11 @@ class LocalStore(ObjectStore):
         part = self._own or self.checksums
         return None if part is None else part.try_summary(key)
 
+    @property
+    def checksum_losses(self) -> int:
+        """As in ``ChecksummedStore``."""
+        return 0 if self._own is None else self._own.checksum_losses
+
     def unknown_keys(self) -> Iterator[ShardKey]:
         """The live shards that lack checksums."""
         return filterfalse(self.known, self.keys()) if self._own is None else self._own.unknown_keys()
