@@ -14,7 +14,7 @@ from sheepdog.model.epochs import epoch_file_name
 from sheepdog.model.ids import is_data, is_inode, vid_of
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.map_writes import given
-from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_REMOVE
+from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.results import Result
 from sheepdog_store_packs.layout import LIVE
 
@@ -93,7 +93,8 @@ class Acknowledgements:
                 watch.unfinished.pop(change, None)
                 change.ended, change.epoch = watch.now(), request.epoch
                 self._acknowledged(request, change, promises)
-                self._check_notes(request, change, began_s)
+                if data or request.opcode != FORWARD_WRITE:  # a repeated preallocation writes nothing, and logs nothing
+                    self._check_notes(request, change, began_s)
 
         request.done = lambda result, data: (hooks.judged(ended, result), done(result, data))
 
