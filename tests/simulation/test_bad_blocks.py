@@ -10,9 +10,10 @@ import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.scrub import CATCH_UP_S, REWRITTEN_S
+from sheepdog.daemon.scrub.scrub import CATCH_UP_S, RETRY_MAX_S, REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
+from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
 from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.wire.results import Result
 from sheepdog_store_packs.testing import packed_shards
@@ -317,6 +318,37 @@ def test_a_write_to_a_part_of_a_bad_block(on_disk, bad):
         assert await disk.health() == "healthy" and not await disk.lost()
 
     on_disk(scenario, 2, "2")
+
+
+@pytest.mark.parametrize("is_degraded", [False, True])
+@pytest.mark.parametrize("gateway", ["with the bad block", "third"])
+def test_the_good_host_dies_during_a_write_to_a_part_of_a_bad_block(on_disk, gateway, is_degraded):
+    """Only that host has made the write, so its block no longer matches the checksum that the other one has kept."""
+
+    async def scenario(simulation, disk):
+        good, bad = disk.hosts
+        if is_degraded:
+            await simulation.nodes[0].sheep.control.settings.change([Change(DEGRADED_WRITES, b"", ON)])
+        sheep = simulation.nodes[3 - good - bad if gateway == "third" else bad].sheep
+        guest, refused = Guest(sheep, await sheep._guest_volumes(lambda: True).open("disk")), trio.Event()
+        simulation.nodes[bad].sheep.scrubber._announce = lambda *_: refused.set()
+        disk.spoil(bad)
+        disk.blocks[BAD] = disk.blocks[BAD][:512] + b"p" * 512 + disk.blocks[BAD][1024:]
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(guest.write, BAD * BLOCK + 512, b"p" * 512)
+            await refused.wait()
+            await simulation.kill(good)
+            await trio.sleep(30)
+            await simulation.restart(good)
+        await guest.volume.aclose()
+        await simulation.settled()
+
+        assert not await disk.lost() and not any(disk.bad_blocks())
+        await trio.sleep(RETRY_MAX_S)  # the scrub has deferred its own repair
+        assert await disk.health() == "healthy"
+
+    on_disk(scenario, 3, "2")
 
 
 @LAYOUTS

@@ -33,6 +33,7 @@ class Answer:
     sums: array[int] | None = None  # the block checksums of the whole content, if this node has computed them
     suspect: bool = False  # ``Progress.doubted``; or no bytes of a live shard that is among ``Shards.suspects``
     bad: BadBlocks = field(default_factory=dict)  # the blocks that the content lacks, if ``salvage`` has asked
+    divergent: bool = False  # with ``bad``: the node has marked the object for a resync
 
     @property
     def is_intact(self) -> bool:

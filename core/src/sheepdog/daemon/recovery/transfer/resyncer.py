@@ -187,7 +187,8 @@ class Resyncer(Part):
                 if replaced is None:
                     if await self.repair_by_block(oid, placement):
                         return 0
-                    logger.error("oid=%016x: no intact replica is left", oid)
+                    if oid not in self._shared.divergent.failures:  # it is tried every second until a host returns
+                        logger.error("oid=%016x: no intact replica is left", oid)
                     return Result.EIO
                 if replaced:
                     return replaced

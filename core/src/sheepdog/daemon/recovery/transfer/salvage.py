@@ -3,8 +3,9 @@
 A node lists the bad blocks of its shard, and the others are read as usual. For the bad ones, every member is asked for
 what it has at that place, in any version (``block_solver``). That includes related volumes, because a copy after a
 snapshot inherits a bad block. A block that cannot be determined stays bad in the new shards (``bad_blocks``), and the
-scrub tries it again when the members change. That needs checksums by which to recognize the right content. Without
-them, no shard is rebuilt while an absent node may have the block, so that the object does not change until it is back.
+scrub tries it again when the members change. That needs checksums by which to recognize the right content. They may
+be lost, or an absent replica may have an interrupted write that they lack. No shard is rebuilt then while an absent
+node may have the block, so that the object does not change until that node is back.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
-from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement
@@ -44,13 +45,17 @@ Versions: TypeAlias = list[tuple[int, list[bytes]]]  # each with its shard index
 
 @dataclass(slots=True)
 class Shard:
-    """The content of a shard, with zeros in place of its bad blocks."""
+    """The content of a shard, with zeros in place of its bad blocks.
+
+    :param divergent: another replica may have a write that the checksums of those blocks lack.
+    """
 
     index: int
     content: Buffer
     bad: BadBlocks = field(default_factory=dict)
     verified: bool = True
     reserved: bool = False
+    divergent: bool = False
 
     def block(self, number: int) -> Buffer:
         return memoryview(self.content)[number << 12 :][:BLOCK_BYTES]
@@ -115,7 +120,7 @@ class Salvage(Part):
             skip_own = present[nodes.index(self._state.me.id)] is None
             if len(sources) < placement.scheme.shards_to_read:
                 sources = await self._search(oid, placement, skip_own=skip_own)
-            elif len(sources) < len(present) and not all(all(one.bad.values()) for one in sources):
+            elif None in present and any(one.divergent or not all(one.bad.values()) for one in sources):
                 sources += await self._not_moved_yet(oid, placement, skip_own=skip_own)
         except NotUnderstood:
             return None
@@ -177,7 +182,8 @@ class Salvage(Part):
         if (data := (await self._finder.ask_ranges(node, key, placement, version, runs)).content) is None:
             raise changed
         content = Patch(size, placed(data, runs), base=lambda: bytearray(size)).content()
-        return Answer(content, version, vouched=bool(listed["verified"]), reserved=bool(listed["reserved"]), bad=bad)
+        verified, reserved, divergent = (bool(listed.get(name)) for name in ("verified", "reserved", "divergent"))
+        return Answer(content, version, vouched=verified, reserved=reserved, bad=bad, divergent=divergent)
 
     async def _query(self, node: NodeId, query: BadBlocksQuery | BlocksQuery) -> Fields:
         if query.epoch != self._state.epoch:
@@ -214,7 +220,9 @@ class Salvage(Part):
             for block, candidates in zip(blocks, offered, strict=True):
                 fitting = [pair for pair in candidates if len(pair[1]) == len(base[0].block(block))]
                 rows[block] = await self._executor.run(partial(solve, scheme, *rows[block], fitting)), rows[block][1]
-        is_unprovable = any(max(len(certain), len(dict(known))) < len(base) for certain, known in rows.values())
+        is_divergent = any(one.divergent for one in sources)
+        lost = (known for certain, known in rows.values() if len(certain) < len(base))
+        is_unprovable = any(is_divergent or len(dict(known)) < len(base) for known in lost)
         if is_unprovable and any(present is None for _, present in targets):
             found = await self._finder.find(oid, placement, len(base), skip_own=False)
             if found.awaited:
@@ -270,7 +278,8 @@ class Salvage(Part):
                 lambda: {"versions": self._read_versions(query, query.oid), "related": self._read_related(query)}
             )
         require_checked(self._shards, key := ShardKey(query.oid, query.index))
-        return await self._executor.run(partial(self._list_bad_blocks, key, query.since))
+        is_divergent = key.index == REPLICA and self._shared.divergent.marked(key.oid)  # a shard's write is rolled back
+        return await self._executor.run(partial(self._list_bad_blocks, key, query.since)) | {"divergent": is_divergent}
 
     def _list_bad_blocks(self, key: ShardKey, since: int) -> Fields:
         was_torn = self._shared.progress.was_torn(self._shared.removed_nodes)
@@ -301,7 +310,9 @@ class Salvage(Part):
 
 
 def _shard(index: int, answer: Answer) -> Shard | None:
-    return None if answer.content is None else Shard(index, answer.content, answer.bad, answer.vouched, answer.reserved)
+    if answer.content is None:
+        return None
+    return Shard(index, answer.content, answer.bad, answer.vouched, answer.reserved, answer.divergent)
 
 
 def _row(block: int, shards: Sequence[Shard]) -> tuple[Mapping[int, Buffer], Checksums]:
