@@ -351,6 +351,29 @@ def test_the_good_host_dies_during_a_write_to_a_part_of_a_bad_block(on_disk, gat
     on_disk(scenario, 3, "2")
 
 
+@pytest.mark.parametrize("doubted", [0, 1])
+def test_a_corrupt_replica_that_may_lack_writes(on_disk, doubted):
+    """Its host has had a damaged log. A bad block does not make it a source while the other host is away."""
+
+    async def scenario(simulation, disk):
+        host, other = disk.hosts[doubted], disk.hosts[1 - doubted]
+        sheep, key = simulation.nodes[host].sheep, ShardKey(disk.oid, REPLICA)
+        disk.stores[host].write(key, b"o" * BLOCK, offset_bytes=0, durable=True)
+        disk.spoil(host)
+        sheep.recovery.stale.retire(key, sheep.state.epoch)
+        await sheep.recovery.data_lost(sheep.state.epoch, lacks_writes=True)
+        await simulation.kill(other)
+        await trio.sleep(30)
+        assert disk.bad_blocks() == []
+
+        await simulation.restart(other)
+        await simulation.settled()
+
+        assert not await disk.lost() and disk.bad_blocks() == [[], []]
+
+    on_disk(scenario, 3, "2")
+
+
 @LAYOUTS
 def test_an_unreadable_sector_and_a_reboot(on_disk, monkeypatch, hosts, redundancy):
     """It costs its row while the other host is away, and the cluster then repairs it."""

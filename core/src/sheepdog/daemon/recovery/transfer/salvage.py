@@ -11,7 +11,7 @@ node may have the block, so that the object does not change until that node is b
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
@@ -179,11 +179,16 @@ class Salvage(Part):
                 raise changed
             return answer
         runs = runs_of(set(range(block_count(size))).difference(bad), size)
-        if (data := (await self._finder.ask_ranges(node, key, placement, version, runs)).content) is None:
+        about = await self._finder.ask(node, key, placement, version, length=0)  # the search needs all that this says
+        data = (await self._finder.ask_ranges(node, key, placement, version, runs)).content
+        if data is None or about.version != version:
             raise changed
         content = Patch(size, placed(data, runs), base=lambda: bytearray(size)).content()
         verified, reserved, divergent = (bool(listed.get(name)) for name in ("verified", "reserved", "divergent"))
-        return Answer(content, version, vouched=verified, reserved=reserved, bad=bad, divergent=divergent)
+        suspect = about.suspect and version != LIVE  # a live one is suspect only for its bad blocks
+        return replace(
+            about, content=content, vouched=verified, reserved=reserved, suspect=suspect, bad=bad, divergent=divergent
+        )
 
     async def _query(self, node: NodeId, query: BadBlocksQuery | BlocksQuery) -> Fields:
         if query.epoch != self._state.epoch:
