@@ -12,6 +12,7 @@ import pytest
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.objects.copying import AHEAD, PIECE_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
@@ -278,7 +279,7 @@ async def test_strips(make_summed, shift):
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
 
-        assert peak < 24 * MiB
+        assert peak < 3 * 2 * AHEAD * PIECE_BYTES + MiB  # each node's pieces in flight, at both ends, and the rest
         assert served(sheep, COPY_SHARD) == 2
         holders = sheep[0].placer.placement(target).replica_nodes
         for index in range(3):
