@@ -121,7 +121,7 @@ class Salvage(Part):
             if len(sources) < placement.scheme.shards_to_read:
                 sources = await self._search(oid, placement, skip_own=skip_own)
             elif None in present and any(one.divergent or not all(one.bad.values()) for one in sources):
-                sources += await self._not_moved_yet(oid, placement, skip_own=skip_own)
+                sources += await self._missing_ones(oid, placement, present, skip_own=skip_own)
         except NotUnderstood:
             return None
         targets = list(zip(order, present, strict=True))
@@ -142,15 +142,21 @@ class Salvage(Part):
             return []
         return [one for (_, index), answer in answers.items() if (one := _shard(index, answer))]
 
-    async def _not_moved_yet(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
-        """The current shards on former nodes, or on nodes that have returned. Maybe no checksum can prove them."""
+    async def _missing_ones(
+        self, oid: int, placement: Placement, present: Sequence[Shard | None], *, skip_own: bool
+    ) -> list[Shard]:
+        """The current shards that the search finds besides the ``present`` ones. Maybe no checksum can prove them.
+
+        They are on former nodes or on returned ones, or a replica node has fetched its own since it was asked.
+        """
         _, answers = await self._find(oid, placement, self._finder.ask, skip_own=skip_own)
-        current = set(zip(placement.replica_nodes, indexes(placement), strict=True))
+        current = dict(zip(zip(placement.replica_nodes, indexes(placement), strict=True), present, strict=True))
         return [
             one
             for (node, index), answer in answers.items()
-            if (node, index) not in current or answer.version < self._state.epoch
-            if not answer.suspect and (one := _shard(index, answer))
+            if current.get((node, index)) is None and not answer.suspect
+            if (node, index) not in current or not self._state.epoch <= answer.version < LIVE  # that may lack a write
+            if (one := _shard(index, answer))
         ]
 
     async def _find(
