@@ -40,6 +40,7 @@ from sheepdog.wire.results import Result
 
 RELATIVES_SENT = 4  # objects of related volumes whose blocks a node offers
 
+Place: TypeAlias = tuple[NodeId, int]  # a node and a shard index
 Versions: TypeAlias = list[tuple[int, list[bytes]]]  # each with its shard index and the blocks that were asked for
 
 
@@ -105,7 +106,7 @@ class Salvage(Part):
         """As ``fetch``, for all replica nodes. The caller is alone in the object's queue, with no change undecided."""
         if not self._is_usable(placement):
             return None
-        nodes, order = placement.replica_nodes, indexes(placement)
+        nodes, order, found = placement.replica_nodes, indexes(placement), None
         try:
             answers = await each(
                 {
@@ -121,11 +122,12 @@ class Salvage(Part):
             if len(sources) < placement.scheme.shards_to_read:
                 sources = await self._search(oid, placement, skip_own=skip_own)
             elif None in present and any(one.divergent or not all(one.bad.values()) for one in sources):
-                sources += await self._missing_ones(oid, placement, present, skip_own=skip_own)
+                found, others = await self._find(oid, placement, self._finder.ask, skip_own=skip_own)
+                sources += self._missing_ones(dict(zip(zip(nodes, order, strict=True), present, strict=True)), others)
         except NotUnderstood:
             return None
         targets = list(zip(order, present, strict=True))
-        if not sources or (wanted := await self._assemble(oid, placement, sources, targets)) is None:
+        if not sources or (wanted := await self._assemble(oid, placement, sources, targets, found)) is None:
             return None
         replacements = {
             at: new
@@ -142,28 +144,24 @@ class Salvage(Part):
             return []
         return [one for (_, index), answer in answers.items() if (one := _shard(index, answer))]
 
-    async def _missing_ones(
-        self, oid: int, placement: Placement, present: Sequence[Shard | None], *, skip_own: bool
-    ) -> list[Shard]:
-        """The current shards that the search finds besides the ``present`` ones. Maybe no checksum can prove them.
+    def _missing_ones(self, current: Mapping[Place, Shard | None], answers: Mapping[Place, Answer]) -> list[Shard]:
+        """The shards of a search that the ``current`` replica nodes lack. Maybe no checksum can prove them.
 
         They are on former nodes or on returned ones, or a replica node has fetched its own since it was asked.
         """
-        _, answers = await self._find(oid, placement, self._finder.ask, skip_own=skip_own)
-        current = dict(zip(zip(placement.replica_nodes, indexes(placement), strict=True), present, strict=True))
-        return [
-            one
-            for (node, index), answer in answers.items()
-            if current.get((node, index)) is None and not answer.suspect
-            if (node, index) not in current or not self._state.epoch <= answer.version < LIVE  # that may lack a write
-            if (one := _shard(index, answer))
-        ]
+
+        def may_lack_writes(place: Place, answer: Answer) -> bool:
+            return answer.suspect or (place in current and self._state.epoch <= answer.version < LIVE)
+
+        new = {place: answer for place, answer in answers.items() if current.get(place) is None}
+        shards = (_shard(place[1], answer) for place, answer in new.items() if not may_lack_writes(place, answer))
+        return list(filter(None, shards))
 
     async def _find(
         self, oid: int, placement: Placement, ask: Ask, *, skip_own: bool
-    ) -> tuple[Found, dict[tuple[NodeId, int], Answer]]:
-        """As ``Finder.find``, with the whole answer of each source, by node and shard index."""
-        answers: dict[tuple[NodeId, int], Answer] = {}
+    ) -> tuple[Found, dict[Place, Answer]]:
+        """As ``Finder.find``, with the whole answer of each source."""
+        answers: dict[Place, Answer] = {}
 
         async def noting(node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
             answer = answers[node, key.index] = await ask(node, key, placement, older)
@@ -207,13 +205,19 @@ class Salvage(Part):
             raise TransportError(f"node {node.text} cannot send blocks of oid={query.oid:016x}: {error}") from error
 
     async def _assemble(
-        self, oid: int, placement: Placement, sources: Sequence[Shard], targets: Sequence[tuple[int, Shard | None]]
+        self,
+        oid: int,
+        placement: Placement,
+        sources: Sequence[Shard],
+        targets: Sequence[tuple[int, Shard | None]],
+        found: Found | None = None,
     ) -> list[Shard] | None:
         """The best content for each target, which is a shard index and what its node has now.
 
         It is ``None`` if a new shard would give up a block for good that an absent node may have.
 
         :param sources: current shards, enough to read the object. Verified ones count first, and then intact ones.
+        :param found: the search for intact shards, if the caller has made it already.
         """
         scheme, ranked = placement.scheme, sorted(sources, key=lambda one: 0 if one.verified else 1 + bool(one.bad))
         base = ranked[: scheme.shards_to_read]
@@ -235,7 +239,7 @@ class Salvage(Part):
         lost = (known for certain, known in rows.values() if len(certain) < len(base))
         is_unprovable = any(is_divergent or len(dict(known)) < len(base) for known in lost)
         if is_unprovable and any(present is None for _, present in targets):
-            found = await self._finder.find(oid, placement, len(base), skip_own=False)
+            found = found or await self._finder.find(oid, placement, len(base), skip_own=False)
             if found.awaited:
                 return None
 
