@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from sheepdog.api import file_io
+from sheepdog.api import file_io, sum_of
 from sheepdog.errors import StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import commits, log, log_format
@@ -243,6 +243,22 @@ def test_an_acknowledged_write_is_not_undone_by_a_second_crash(store, disk):
 
     with closing(thin_store(image)) as third:
         assert get(third, ONE, BLOCK) == torn and list(third.unknown_keys()) == [ONE]
+
+
+def test_an_idle_log_records_that_a_large_write_is_complete(store, disk):
+    """Damage to that write then cannot pass for a torn block. While other records follow, they say it."""
+    log = store._disks.open[0].log
+    for _ in range(3):
+        store.write(ONE, LARGE, offset_bytes=0, durable=True)
+        before = log.position
+        store.reclaim()
+        assert log.position == before and store.reclaim_wanted
+
+    store.reclaim()
+
+    assert not store.reclaim_wanted
+    with closing(thin_store(power_loss(disk, "image", b"rot"))) as again:
+        assert again.bad_blocks(ONE) == {0: sum_of(LARGE[:BLOCK])}
 
 
 def test_a_checkpoint_flushes_the_data_before_it_saves_the_checksums(store, monkeypatch):

@@ -78,6 +78,9 @@ class LoggedDisk(ABC):
         self.intents: dict[int, tuple[BlockChange, ...]] = {}
         """By oid, the large writes in place that are not flushed yet."""
         self._unapplied: list[BlockChange] = []  # logged
+        self.lacks_flushed = False
+        """A large write in place is complete, and the log does not say so yet."""
+        self._idle_at = -1  # the number of the last record, when ``log_flushed`` was last called
         self._applied = Position(0, 0)  # the packs have the data of all records up to here
         self._stalled = False  # the last attempt to log or apply changes has failed
         self._lengths: dict[int, int] = {}  # of the packs, as the index has them or is about to
@@ -219,6 +222,18 @@ class LoggedDisk(ABC):
                 if self.log.position.number == number:
                     self.confirm_log()
 
+    def log_flushed(self) -> None:
+        """Appends the waiting ``FLUSHED`` entries, unless the log has grown since the last call.
+
+        Without them, a replay takes later damage to an acknowledged write for a torn block, and drops its checksum.
+        """
+        number = self.log.position.number
+        if number == self._idle_at:
+            with self._appending:
+                self._append()
+                self._apply()
+        self._idle_at = number
+
     def complete_writes(self, oid: int) -> None:
         """Flushes the object's large writes in flight, before a change that a crash must not keep without them."""
         if oid in self.intents:
@@ -234,6 +249,7 @@ class LoggedDisk(ABC):
             known, unflushed = self.files.packs, pending.unflushed
             packs = {pack: known[pack].length for pack in pending.new.packs if pack in known}
             batch, pending.unflushed = pending.capture(packs, self.files.end), set()
+            self.lacks_flushed = False
             if (kept := self.kept) is not None:
                 kept.appending(self.log.position.number + 1)
         if not (batch.blocks or batch.has_rows):
@@ -318,6 +334,7 @@ class LoggedDisk(ABC):
                 if rest := tuple(one for one in self.intents.pop(change.oid, ()) if one is not change):
                     self.intents[change.oid] = rest
             self.add_changes(BlockChange(Kind.FLUSHED, 0, one.slot, one.first, 0, number=one.number) for one in intents)
+            self.lacks_flushed = True
 
     # ---- the index
 

@@ -116,13 +116,20 @@ class PackDisks:
     @property
     def has_work(self) -> bool:
         """Whether ``work`` has anything to do. Never waits."""
-        starting = (disk.table.filled_to is not None or one.is_due for disk, one in self._usable_importers())
-        return any(starting) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
+        due = (
+            disk.lacks_flushed or disk.table.filled_to is not None or importer.is_due
+            for disk, importer in self._usable_importers()
+        )
+        return any(due) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
 
     def work(self) -> None:
-        """Does a step of each disk's work: freeing space, filling the layout table, importing checksums."""
+        """Does a step of each disk's work: logging flushes, freeing space, filling its table, importing checksums."""
+        for disk, _ in self._usable_importers():
+            if disk.lacks_flushed:
+                disk.log_flushed()
         for reclaimer in list(self._reclaimers.values()):
-            reclaimer.step()
+            if reclaimer.wanted:
+                reclaimer.step()
         for disk, importer in self._usable_importers():
             if disk.table.filled_to is not None:
                 disk.fill_table()
