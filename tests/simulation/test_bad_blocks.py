@@ -10,7 +10,7 @@ import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.scrub import CATCH_UP_S, RETRY_MAX_S, REWRITTEN_S
+from sheepdog.daemon.scrub.scrub import CATCH_UP_S, REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
@@ -345,7 +345,6 @@ def test_the_good_host_dies_during_a_write_to_a_part_of_a_bad_block(on_disk, gat
         await simulation.settled()
 
         assert not await disk.lost() and not any(disk.bad_blocks())
-        await trio.sleep(RETRY_MAX_S)  # the scrub has deferred its own repair
         assert await disk.health() == "healthy"
 
     on_disk(scenario, 3, "2")
@@ -466,6 +465,22 @@ def test_lost_checksums_are_replaced_soon(on_disk, cause):
         await trio.sleep(2 * CATCH_UP_S)
 
         assert store.known(key) and not sheep.scrubber.status()["started"]
+
+    on_disk(scenario, 2, "2")
+
+
+def test_a_node_logs_the_end_of_a_large_write_soon(on_disk):
+    """Until then, a start after a power loss would take damage to its blocks for an interrupted write."""
+
+    async def scenario(_, disk):
+        logs = [disk.stores[host].engine._disks.open[0] for host in disk.hosts]
+        await disk.write(0, b"1" * 64 * BLOCK)
+        await disk.write(0, b"2" * 64 * BLOCK)
+        assert all(log.lacks_flushed for log in logs)
+
+        await trio.sleep(0.2)
+
+        assert not any(log.lacks_flushed for log in logs)
 
     on_disk(scenario, 2, "2")
 

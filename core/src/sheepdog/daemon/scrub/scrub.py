@@ -485,7 +485,7 @@ class Scrubber:
                 self._queued = anyio.Event()
                 await self._queued.wait()
                 delay_s = RETRY_S
-            waiting = 0
+            waiting, self._queued = 0, anyio.Event()
             if not self._notes.state.corrupt:
                 await self._save_queue()
             for key, reason in list(self._queue.items()):
@@ -495,8 +495,10 @@ class Scrubber:
                     waiting += 1
             await self._save_queue()
             if waiting:
-                await anyio.sleep(delay_s)
-                delay_s = min(2 * delay_s, RETRY_MAX_S)
+                await anyio.sleep(RETRY_S)
+                with anyio.move_on_after(delay_s - RETRY_S):
+                    await self._queued.wait()  # for another corrupt shard, or other members
+                delay_s = RETRY_S if self._queued.is_set() else min(2 * delay_s, RETRY_MAX_S)
 
     async def _unlist_intact(self) -> None:
         """Takes the shards off the list of unrepairable ones whose bad blocks are overwritten, or readable again."""
