@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import shutil
 import struct
 import subprocess
@@ -117,6 +118,26 @@ class LoopDisk:
     def turn_read_only(self) -> None:
         """Changes get EROFS from now on; what is there can be read."""
         _run("mount", "-o", "remount,abort", str(self.place))
+
+    @contextlib.contextmanager
+    def with_bad_inode(self, name: str) -> Iterator[None]:
+        """The inode of that file fails its checksum meanwhile. No process may use the file system at either end."""
+        self.mend()  # the image now has what the journal had
+        found = re.search(r"block (\d+), offset 0x(\w+)", _run("debugfs", "-R", f"imap {name}", str(self.image)))
+        assert found, f"{name} does not exist"
+        at = int(found[1]) * os.statvfs(self.place).f_bsize + int(found[2], 16) + 8  # its time of access
+
+        def flip() -> None:
+            _run("umount", str(self.place))
+            with self.image.open("r+b") as image:
+                os.pwrite(image.fileno(), bytes([os.pread(image.fileno(), 1, at)[0] ^ 1]), at)
+            self.mount()
+
+        flip()
+        try:
+            yield
+        finally:
+            flip()
 
     def freeze(self) -> None:
         """Blocks all writes to the file system until ``thaw``."""

@@ -1,10 +1,13 @@
 """A read error costs only the unreadable blocks, and only while it lasts. In a log, it never passes for the end."""
 
+import errno
 import os
 import random
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
+from itertools import count
 
 import pytest
 
@@ -273,6 +276,46 @@ def test_an_unreadable_index_is_not_replaced_without_consent(store, disk, sector
         thin_store(StoreOptions((str(disk),), before_loss=refuse))
 
     assert index.read_bytes() == damaged and not list(disk.glob("packs/damaged*"))
+
+
+def fail_to_stat(patch, path, *, at=None):
+    """The inodes from that path down are unreadable: always, or in the call with that number. Returns the calls."""
+    calls = []
+
+    def failing(real, asked, **options):
+        if str(asked).startswith(str(path)):
+            calls.append(asked)
+            if at in (None, len(calls)):
+                raise OSError(errno.EIO, os.strerror(errno.EIO), str(asked))
+        return real(asked, **options)
+
+    for name in ("stat", "lstat"):
+        patch.setattr(os, name, partial(failing, getattr(os, name)))
+    return calls
+
+
+def test_a_passing_error_is_no_missing_file(store, disk, monkeypatch):
+    """Each look at a file fails in turn. That start may fail, and is killed otherwise. The next one has all data."""
+    store.write(ONE, NEW, offset_bytes=0, durable=True)
+    for at in count(1):
+        image = killed(disk, disk.with_name(f"image{at}"))
+        with monkeypatch.context() as patch, suppress(ConfigError):
+            calls = fail_to_stat(patch, image, at=at)
+            with closing(thin_store(image)):
+                image = killed(image, disk.with_name(f"again{at}")) if len(calls) >= at else None
+        if image is None:
+            break
+        with closing(thin_store(StoreOptions((str(image),), before_loss=refuse))) as again:
+            assert get(again, ONE) == NEW + DATA[BLOCK:], at
+    assert at > 10
+
+
+def test_a_disk_is_outdated_if_it_cannot_tell(store, disk, monkeypatch):
+    """Otherwise the node would serve shards that lack the writes of a lost log."""
+    assert not store.integrity.is_outdated
+    fail_to_stat(monkeypatch, disk / "packs/outdated")
+
+    assert store.integrity.is_outdated
 
 
 def test_a_write_to_an_unreadable_block_of_the_index(store, disk, sectors):

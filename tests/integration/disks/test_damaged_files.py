@@ -8,13 +8,16 @@ acknowledged writes does not start until the operator accepts that.
 
 import os
 import random
+import subprocess
 
 import pytest
 from file_damage import DAMAGES, GROUP_DAMAGES, GROUPS, MOMENTS, Scene
+from loop_disk import LoopDisk, why_not
 from recovery_scenes import fill
 from scenes import MiB, read, read_all, write
 
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = pytest.mark.processes
 
@@ -77,6 +80,38 @@ def test_groups_of_files_after_a_crash_of_all_nodes(fresh_cluster):
 
     scene.group_round("write logs and manifest", "deleted", "all killed")
     scene.group_round("epochs", "zero-filled", "all killed")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_files_with_a_bad_inode(fresh_cluster):
+    """The node names the file and the real cause, and replaces nothing. Then the file system is repaired."""
+    if (reason := why_not()) is not None:
+        missing_service(reason)
+    cluster = fresh_cluster(1, redundancy="1", thin=True, options=("-l", "dst=stdout"))
+    (sheep,), data = cluster.sheep, b"x" * MiB
+    cluster.stop(0)
+    former = sheep.directory.rename(sheep.directory.with_name("former"))
+    with LoopDisk(sheep.directory, 1 << 30) as disk:
+        subprocess.run(["cp", "-a", f"{former}/.", disk.place], check=True)
+        cluster.restart(0)
+        cluster.format()
+        cluster.dog("vdi", "create", "disk", "4M")
+        write(cluster, "disk", 0, data)
+        cluster.kill(0)
+        files = sorted(disk.place.glob("obj/packs/*"))
+
+        for name in ("obj/packs/index.db", "obj/packs/index.db-wal", "copies"):
+            with disk.with_bad_inode(name):
+                ended = subprocess.run(sheep.process.args, capture_output=True, text=True, timeout=60, check=False)
+            said = ended.stdout + ended.stderr
+            assert ended.returncode == 1 and "Bad message" in said, said
+            assert not any(words in said for words in ("Traceback", "is missing", "chown")), said
+            assert set(disk.place.glob("obj/packs/*")) <= set(files)
+
+        cluster.restart(0)
+        assert read(cluster, "disk", 0, MiB) == data
+        cluster.stop(0)
 
 
 @pytest.mark.soak

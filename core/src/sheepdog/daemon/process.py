@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import signal
@@ -52,6 +53,7 @@ from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import ConfigError, PluginError, SheepdogError, StoreError
+from sheepdog.file_reads import is_unreadable
 from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
 from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
@@ -91,17 +93,30 @@ def main(config: SheepConfig, supervisor: Supervisor) -> int:
 async def _logging_failures(run: Callable[[], Awaitable[int]]) -> int:
     try:
         return await run()
-    except (SheepdogError, ExceptionGroup) as error:
-        if isinstance(error, ExceptionGroup) and error.split(SheepdogError)[1] is not None:
+    except Exception as error:
+        if not _has_known_cause(error):
             raise
         _log_failure(error)
     return 1
+
+
+def _has_known_cause(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_has_known_cause, error.exceptions))
+    if isinstance(error, OSError) and error.filename and (is_unreadable(error) or error.errno == errno.EUCLEAN):
+        return True
+    return isinstance(error, SheepdogError)
 
 
 def _log_failure(error: BaseException) -> None:
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             _log_failure(inner)
+    elif isinstance(error, OSError) and not isinstance(error, SheepdogError):
+        logger.error(
+            "cannot use %s: %s. Read the kernel's log, and check the disk and its file system",
+            error.filename, error.strerror,
+        )  # fmt: skip
     else:
         for line in str(error).splitlines() or [type(error).__name__]:
             logger.error("%s", line)

@@ -33,13 +33,13 @@ def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) 
         os.close(fd)
 
 
-def path_exists(path: str | os.PathLike[str]) -> bool:
+def path_exists(path: str | os.PathLike[str], *, follow_symlinks: bool = True) -> bool:
     """Whether the file or directory exists. Since Python 3.14, ``Path.exists`` also says no if the disk fails.
 
     :raises OSError: the system cannot tell.
     """
     try:
-        os.stat(path)
+        os.stat(path) if follow_symlinks else os.lstat(path)
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
             raise

@@ -28,7 +28,7 @@ from xxhash import xxh3_64_intdigest
 from sheepdog.errors import SheepdogError
 from sheepdog.file_reads import is_unreadable
 from sheepdog.model.clusterinfo import DiskConfig
-from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+from sheepdog.toolkit.directories import path_exists, remove_path, replace_file, sync_directory
 from sheepdog.toolkit.file_access import is_inaccessible
 
 logger = logging.getLogger(__name__)
@@ -216,7 +216,7 @@ def remove_copy(base: str, name: str) -> None:
 
     :raises OSError: the copy may still exist.
     """
-    if os.path.lexists(path := _copy_path(base, name)):
+    if path_exists(path := _copy_path(base, name), follow_symlinks=False):
         remove_path(path)
         sync_directory(os.path.dirname(path))
 

@@ -57,6 +57,25 @@ def test_skip_and_without(tmp_path, caplog):
         assert not any(os.path.exists(path) for path in file_paths(str(tmp_path)))
 
 
+def test_a_journal_with_unreadable_inodes_is_not_skipped(tmp_path, monkeypatch):
+    """A node without -j must replay it too, or the acknowledged writes in it are lost."""
+    machine = Machine(tmp_path)
+    put(machine.store, KEY, b"a" * 1000, durable=True)
+    machine.journal.close(remove=False)
+    machine.medium.lose_power()
+    stat, started = os.stat, SheepConfig(str(tmp_path), (str(tmp_path / "obj"),))
+
+    def failing(path, **options):
+        if path in file_paths(str(tmp_path)):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing)
+
+    with pytest.raises(ConfigError, match="cannot read the journal file"):
+        start_journal(started, MemoryStore(OPTIONS, machine.medium), block_size_shift=22)
+
+
 def test_start_errors(tmp_path, monkeypatch):
     """A missing directory and a full file system are told in one line."""
     store = MemoryStore(OPTIONS, MemoryMedium())

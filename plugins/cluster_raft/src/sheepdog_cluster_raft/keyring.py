@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from sheepdog.api import ConfigError, read_secret, write_text
+from sheepdog.api import ConfigError, path_exists, read_secret, write_text
 
 OTHER = ".other"
 
@@ -37,9 +37,9 @@ class Keyring:
         self._secrets = (secret, *self._other())
 
     def _other(self) -> tuple[str, ...]:
-        if self._path is None or not os.path.exists(self._path + OTHER):
-            return ()
         try:
+            if self._path is None or not path_exists(self._path + OTHER):
+                return ()
             with open(self._path + OTHER, encoding="utf-8") as file:
                 return tuple(filter(None, file.read().split("\n")))
         except (OSError, ValueError) as error:

@@ -145,7 +145,7 @@ class PackIntegrity(Integrity):
 
     @property
     def is_outdated(self) -> bool:
-        return any(os.path.lexists(f"{disk.directory}/{salvage.OUTDATED}") for disk in self._disks.open)
+        return any(salvage.is_outdated(disk.directory) for disk in self._disks.open)
 
     def clear_outdated(self) -> None:
         for disk in self._disks.open:

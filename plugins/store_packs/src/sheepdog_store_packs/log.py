@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import mmap
 import os
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from sheepdog.api import Buffer, Reserve, Ticket, file_io, is_full, new_ticket, remove_path
+from sheepdog.api import Buffer, Reserve, Ticket, file_io, is_full, new_ticket, path_exists, remove_path
 from sheepdog_store_packs.constants import BLOCK_BYTES, FILE_MODE
 from sheepdog_store_packs.log_format import (
     ALIGNMENT,
@@ -75,7 +76,7 @@ class WriteLog:
 
     @staticmethod
     def _open(path: str, flags: int) -> Ticket:
-        if not os.path.isfile(path):
+        if not (path_exists(path) and stat.S_ISREG(os.stat(path).st_mode)):
             remove_path(path)
         return new_ticket(path, os.open(path, os.O_WRONLY | os.O_CREAT | flags, FILE_MODE), transfers=False)
 

@@ -39,7 +39,7 @@ class PackedDisk(StoppedDisk):
         self._rows_logged = Batch()
         self._blocks_logged = replay.BlockReplay()
         self._has_checksums = self._has_replayed = False
-        self._lacks_writes = os.path.lexists(f"{directory}/{salvage.OUTDATED}")
+        self._lacks_writes = salvage.is_outdated(directory)
         self.problems: list[str] = []
 
     def versions(self) -> Iterator[tuple[ShardKey, ShardVersion]]:

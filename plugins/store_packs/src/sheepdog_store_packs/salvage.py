@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, Reserve, is_inaccessible, remove_path, sync_directory
+from sheepdog.api import ConfigError, Reserve, is_inaccessible, path_exists, remove_path, sync_directory
 from sheepdog_store_packs import inspection, log_format, records
 from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import full_as_oserror, open_database
@@ -53,7 +53,7 @@ def prepare(
     path = os.path.join(directory, FILE)
     finish(directory)
     remove_path(path + SHARED_MEMORY)  # SQLite builds it again from the log
-    if not os.path.lexists(path):
+    if not path_exists(path, follow_symlinks=False):
         lost = expected or bool(pack_numbers(directory))
         rewrite(directory, None, f"{path} is missing" if lost else "")
         return True
@@ -81,6 +81,14 @@ def prepare(
     else:
         rewrite(directory, None, f"{path} is damaged: {fault}")
     return True
+
+
+def is_outdated(directory: str) -> bool:
+    """Whether it has the file ``OUTDATED``, or may have it."""
+    try:
+        return path_exists(os.path.join(directory, OUTDATED), follow_symlinks=False)
+    except OSError:
+        return True
 
 
 def attempts(path: str) -> Iterator[AbstractContextManager[Inspection | None]]:
@@ -121,7 +129,7 @@ def _raising_for_the_host(path: str) -> Iterator[None]:
 
 
 def _is_no_obstacle(path: str) -> bool:
-    return os.path.isfile(path) or not os.path.lexists(path)
+    return os.path.isfile(path) or not path_exists(path, follow_symlinks=False)
 
 
 def _check_host(path: str) -> None:
@@ -326,7 +334,7 @@ def finish(directory: str) -> None:
     """Moves a complete new database into place, also after a crash, and removes an incomplete one."""
     path, finished = os.path.join(directory, FILE), os.path.join(directory, _FINISHED)
     remove_path(os.path.join(directory, _UNFINISHED))
-    if os.path.exists(finished):
+    if path_exists(finished):
         for suffix in ("", LOG, SHARED_MEMORY):
             remove_path(path + suffix)
         sync_directory(directory)  # the old log must never meet the new database

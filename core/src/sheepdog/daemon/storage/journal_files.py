@@ -47,7 +47,7 @@ from sheepdog.model.journal_entry import (
     scan,
 )
 from sheepdog.model.plural import plural
-from sheepdog.toolkit.directories import remove_path, sync_directory
+from sheepdog.toolkit.directories import path_exists, remove_path, sync_directory
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 logger = logging.getLogger(__name__)
@@ -74,8 +74,11 @@ def file_paths(directory: str, name: str = JOURNAL) -> tuple[str, str]:
 
 
 def left_journal(directory: str, name: str = JOURNAL) -> bool:
-    """Whether an earlier run has left a journal in this directory."""
-    return any(os.path.exists(path) for path in file_paths(directory, name))
+    """Whether an earlier run has left a journal in this directory. If the disk fails, it may have."""
+    try:
+        return any(map(path_exists, file_paths(directory, name)))
+    except OSError as error:
+        return not is_inaccessible(error)
 
 
 @dataclass(slots=True)
@@ -297,12 +300,12 @@ def remove_replayed(directory: str, name: str, left: Left) -> None:
     """
     paths = file_paths(directory, name)
     for path in (paths[left.first], paths[1 - left.first]):
-        if os.path.exists(path):
-            try:
+        try:
+            if path_exists(path):
                 os.unlink(path)
                 sync_directory(directory)
-            except OSError as error:
-                raise ConfigError(f"cannot remove the journal file {path} ({error.strerror})") from error
+        except OSError as error:
+            raise ConfigError(f"cannot remove the journal file {path} ({error.strerror})") from error
 
 
 def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | None = None) -> list[JournalEntry]:

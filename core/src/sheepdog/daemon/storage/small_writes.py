@@ -28,6 +28,7 @@ from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
 from sheepdog.daemon.storage.write_log import CodedLog, WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
+from sheepdog.toolkit.directories import path_exists
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ class SmallWriteLog:
     def give_up(self) -> None:
         """Renames a crashed run's log, which is outdated because another program has used the store since."""
         for path in file_paths(self._directory, SMALL_WRITES):
-            if os.path.exists(path):
+            if path_exists(path):
                 os.rename(path, f"{path}.unused")
                 logger.warning("another program has used %s since %s was written; renamed it to %s.unused",
                                self._directory, path, path)  # fmt: skip

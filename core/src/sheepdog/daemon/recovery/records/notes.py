@@ -36,7 +36,7 @@ from sheepdog.daemon.objects.divergent import Marks
 from sheepdog.daemon.storage.manifest import ACTIVE_FILE, INTENTS_FILE, RECOVERY_STATE, REMOVED_FILE
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import path_exists, sync_directory
 from sheepdog.toolkit.reserve import NoteFile, Reserve
 from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
@@ -233,7 +233,7 @@ class FileNotes(Notes):
         self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
         self._intents_path = os.path.join(base, INTENTS_FILE)
-        self._intent_file = NoteFile(self._intents_path, INTENTS_BYTES) if os.path.exists(self._intents_path) else None
+        self._intent_file = NoteFile(self._intents_path, INTENTS_BYTES) if path_exists(self._intents_path) else None
         self._removals = min(_WORD.unpack(self._removed.read(0, 8))[0], REMOVALS_MAX)
         entries = _REMOVAL.iter_unpack(self._removed.read(_REMOVAL.size, _REMOVAL.size * self._removals))
         checks = _CHECK.iter_unpack(self._removed.read(_CHECKS_AT, _CHECK.size * self._removals))
