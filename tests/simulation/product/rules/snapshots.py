@@ -1,6 +1,7 @@
 """Checks that a snapshot has no write in flight when its child is made, and gets none afterwards."""
 
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.requests.client import LOCK_STANDS
 from sheepdog.model.ids import is_data, vid_of
 
 from ..system.kernel import kernel
@@ -10,9 +11,22 @@ from . import hooks
 class Snapshots:
     def __init__(self, watch, acknowledgements):
         self._watch, self._acknowledgements = watch, acknowledgements
-        hooks.before(ChildMaker, "create_pending", self._frozen)
+        real = ChildMaker.create_pending
 
-    def _frozen(self, _, header, base, retired):
+        async def create_pending(maker, header, base, retired):
+            """A task that has lost the lock may come this far after its node has rejoined, but must fail here."""
+            if has_lock := (LOCK_STANDS.get() or (lambda: True))():
+                hooks.judged(self._frozen, retired)
+            pending = await real(maker, header, base, retired)
+            hooks.judged(self._created, header, has_lock)
+            return pending
+
+        ChildMaker.create_pending = create_pending
+
+    def _created(self, header, has_lock):
+        assert has_lock, f"the inode of {header.vdi_id:x} is created by a task that has lost the lock"
+
+    def _frozen(self, retired):
         watch, state = self._watch, self._watch.here().sheep.state
         if not retired or not state.serving:
             return
