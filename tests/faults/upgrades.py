@@ -79,9 +79,17 @@ def install_release(version: str, place: Path) -> Path:
             (packages / entry.name).symlink_to(entry)
     if version == "1.1.0":
         (packages / "sitecustomize.py").write_text(_MISSING_CALLS)
+        _await_admission(source / "cli/src/sheepdog_cli/setup/voters.py")
     for path in sorted([*source.glob("*/pyproject.toml"), *source.glob("plugins/*/pyproject.toml")]):
         _install(path, packages, environment / "bin")
     return environment / "bin"
+
+
+def _await_admission(voters: Path) -> None:
+    """``sheep join`` of 1.1.0 adds no voters if it asks its node before that is a member. It now waits, as 1.2 does."""
+    text, answered = voters.read_text(), "len(heard) == len(session.nodes)"
+    assert text.count(answered) == 1
+    voters.write_text(text.replace(answered, f"0 < {answered}"))
 
 
 def _install(pyproject: Path, packages: Path, programs: Path) -> None:
