@@ -84,6 +84,7 @@ from sheepdog.contracts.store_interfaces import (
     DiskPlacement,
     Integrity,
     Lineage,
+    LoggedWrite,
     NewShard,
     OrderedCommits,
     SelfChecking,
@@ -101,6 +102,7 @@ from sheepdog.errors import (
     KeyMissing,
     NotAttached,
     NotTrusted,
+    ObjectAbsent,
     ObjectExists,
     ObjectNotFound,
     PayloadTooLarge,
@@ -112,6 +114,7 @@ from sheepdog.errors import (
     ProtocolError,
     ReadOnlyObject,
     RequestError,
+    Revoked,
     SessionLost,
     ShardCorrupt,
     SheepdogError,
@@ -172,7 +175,15 @@ from sheepdog.model.sizes import format_size, volume_bytes
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
     from sheepdog.toolkit.block_sums import sum_of, summary_of, sums_of
-    from sheepdog.toolkit.directories import exchange_names, path_exists, remove_path, sync_directory
+    from sheepdog.toolkit.directories import (
+        exchange_names,
+        is_directory,
+        is_file,
+        may_exist,
+        path_exists,
+        remove_path,
+        sync_directory,
+    )
     from sheepdog.toolkit.file_access import check_access, inaccessible, is_full, is_inaccessible
     from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
     from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
@@ -205,7 +216,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
-API_VERSION = (1, 5)
+API_VERSION = (1, 6)
 """(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
 # These building blocks import an event loop and other libraries, so they are loaded on first use.
@@ -266,6 +277,9 @@ _LATE = {
     "Handshakes": "sheepdog.toolkit.net.handshakes",
     "audit": "sheepdog.toolkit.audit",
     "exchange_names": "sheepdog.toolkit.directories",
+    "is_directory": "sheepdog.toolkit.directories",
+    "is_file": "sheepdog.toolkit.directories",
+    "may_exist": "sheepdog.toolkit.directories",
     "path_exists": "sheepdog.toolkit.directories",
     "sync_directory": "sheepdog.toolkit.directories",
     "write_text": "sheepdog.toolkit.textfiles",
@@ -390,6 +404,7 @@ __all__ = [
     "Lineage",
     "Listener",
     "Load",
+    "LoggedWrite",
     "Mailbox",
     "Measure",
     "Measurements",
@@ -400,6 +415,7 @@ __all__ = [
     "NodeId",
     "NotAttached",
     "NotTrusted",
+    "ObjectAbsent",
     "ObjectExists",
     "ObjectNotFound",
     "ObjectStore",
@@ -431,6 +447,7 @@ __all__ = [
     "RemoteVolumes",
     "RequestError",
     "Reserve",
+    "Revoked",
     "Ring",
     "Role",
     "ScrubProgress",
@@ -510,6 +527,8 @@ __all__ = [
     "is_attribute",
     "is_btree",
     "is_data",
+    "is_directory",
+    "is_file",
     "is_full",
     "is_inaccessible",
     "is_inode",
@@ -519,6 +538,7 @@ __all__ = [
     "is_vmstate",
     "ledger_oid",
     "map_errors",
+    "may_exist",
     "mounts",
     "native_io",
     "new_strips",

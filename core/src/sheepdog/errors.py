@@ -17,7 +17,8 @@ decide by class, never by message::
     │   ├── JoinRefused
     │   └── PayloadTooLarge
     ├── StoreError                  the object store
-    │   ├── ObjectNotFound
+    │   ├── ObjectNotFound          it does not exist
+    │   ├── ObjectAbsent            it may exist, on hosts or disks that are away
     │   ├── ObjectExists
     │   ├── StoreFull
     │   ├── StoreDeviceError        a disk is failing or gone
@@ -29,6 +30,7 @@ decide by class, never by message::
     │   └── NotAttached             a VdiLocked: the volume is restricted to other hosts
     └── TransportError              a connection cannot be made, or it broke
         └── NotTrusted              the peer answers, but cannot prove the required identity
+            └── Revoked             its certificate is revoked
 
 The result codes are those of the wire protocol (docs/reference/wire-protocol.md#result-codes). They are repeated here
 as plain numbers because this module is in a layer below ``sheepdog.wire``. A test checks that the two agree.
@@ -132,9 +134,17 @@ class StoreError(SheepdogError):
 
 
 class ObjectNotFound(StoreError):
-    """The object does not exist here."""
+    """The object does not exist: in this store, or, if the cluster was asked, anywhere."""
 
     result = 0x02
+
+
+class ObjectAbsent(StoreError):
+    """The object is out of reach for now: hosts or disks that may have it are away (since API 1.6).
+
+    Nothing may be concluded about its existence or its content. ``absent`` names those hosts. The request can succeed
+    when they are back, or when the operator has given them up.
+    """
 
 
 class ObjectExists(StoreError):
@@ -267,3 +277,7 @@ class NotTrusted(TransportError):
     """The peer cannot prove the required identity (since API 1.1)."""
 
     retryable = False
+
+
+class Revoked(NotTrusted):
+    """The peer has shown a certificate that is revoked (since API 1.6)."""

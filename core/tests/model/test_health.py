@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from sheepdog.client.absence import AbsentVdi
+from sheepdog.model.census import Census, ObjectCounts
 from sheepdog.model.health import (
     BROKEN,
     DEGRADED,
@@ -223,7 +224,7 @@ def test_volumes_that_nobody_can_read() -> None:
     lost = AbsentVdi(2, b"beta", False, 1, 2, 0, 22, "lost", ())
     problems = judge(Facts([member(recovery=recovery())], [("c:7000", 1)], 2, unread=[away, lost]))
     assert [problem.about for problem in problems] == ["unavailable", "lost", "missing", "gone"]
-    assert problems[0].advice == "start the nodes that are down: c:7000, d:7000"
+    assert problems[0].advice == "bring back c:7000, d:7000"
 
 
 def test_a_full_disk_points_to_the_trash():
@@ -245,3 +246,24 @@ def test_findings_name_the_drive():
     assert failed.text.endswith(": disk /my disk was removed: I/O error; it was /dev/sdb, X1, serial A7")
     assert failed.advice.endswith("on that host: dog node md replace '/my disk' NEW")
     assert full.text.endswith(" left; it is /dev/sdc, X1")
+
+
+@pytest.mark.parametrize(
+    ("census", "health"),
+    [
+        (Census("counted", objects=ObjectCounts(unreadable=1)), {}),
+        (None, {"guests_wait": {"vm": [["c:7000", "", False], ["a:7000", "/x", False]]}}),
+        (None, {"status": "WAIT", "admitted": True, "node": "a:7000"}),
+    ],
+)
+def test_no_advice_gives_up_needed_data(census: Census | None, health: dict[str, Any]) -> None:
+    """The same failed disk and absent hosts get commands only while the cluster has all its data."""
+
+    def advice(census: Census | None, **more: Any) -> str:
+        waiting = recovery(awaited={"d:7000": 60})
+        one = member(failed={"/x": "I/O error"}, lacks_disks=30, recovery=waiting, **more)
+        return "\n".join(problem.advice for problem in judge(Facts([one], [("c:7000", 1)], census=census)))
+
+    commands = ("md replace", "md unplug", "remove --lost c:7000", "remove --lost d:7000")
+    assert all(command in advice(Census("counted")) for command in commands)
+    assert not any(command in advice(census, **health) for command in commands)

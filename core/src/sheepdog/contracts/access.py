@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from sheepdog.errors import NotTrusted
+from sheepdog.errors import Revoked
 
 
 class _Connection(Protocol):
@@ -42,10 +42,10 @@ class AccessPolicy:
         """Records an open connection until ``release``.
 
         :param keys: the revocation keys of the certificate that the other side has shown.
-        :raises NotTrusted: the certificate is revoked.
+        :raises Revoked: the certificate is revoked.
         """
         if found := keys & self.revoked:
-            raise NotTrusted(f"the certificate of {channel.remote} is revoked ({min(found)})")
+            raise Revoked(f"the certificate of {channel.remote} is revoked ({min(found)})")
         self._open[channel] = keys
 
     def release(self, channel: _Connection) -> None:

@@ -173,6 +173,10 @@ class ClusterDriver(ABC):
         """
         raise ConfigError(f"the cluster driver {self.name} has no built-in voters; restore the quorum of its service")
 
+    async def abstains(self, me: Node) -> bool:
+        """Whether this node's server has lost its log, and so cannot help to elect a leader (since API 1.6)."""
+        return False
+
     async def restore_quorum(self, me: Node, server: str) -> None:
         """Makes ``server`` the only voter at the next ``join``, because the majority is lost (since API 1.3).
 

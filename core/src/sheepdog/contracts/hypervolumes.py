@@ -61,9 +61,10 @@ class Hypervolume(Protocol):
         """Whether it was deleted. Every node knows that before the deletion returns."""
 
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
-        """Reads ``length`` bytes, atomically with respect to ``create``. Returns ``None`` if the block is missing.
+        """Reads ``length`` bytes, atomically with respect to ``create``. Returns ``None`` if the block does not exist.
 
         :param still: the caller guarantees that the block does not change meanwhile, which allows a faster read.
+        :raises ObjectAbsent: it may exist, on hosts or disks that are away.
         :raises SheepdogError: it cannot be read now.
         """
 

@@ -80,13 +80,17 @@ class RemoteVolumes(Protocol):
     """How long a request waits for any node to answer."""
 
     def list(self) -> Sequence[VolumeSummary]:
-        """Every volume and snapshot that can be read, ordered by name and snapshot id."""
+        """Every volume and snapshot that is not lost, ordered by name and snapshot id.
+
+        :raises ObjectAbsent: the inode of one is on hosts or disks that are away.
+        """
 
     def find(self, name: str, *, snapshot: str | int | None = None) -> VolumeSummary:
         """The working volume of that name, or its snapshot by tag or id.
 
         :raises VdiNotFound: no such name.
         :raises TagNotFound: no such snapshot.
+        :raises ObjectAbsent: its inode is on hosts or disks that are away.
         """
 
     def open(self, name: str, *, snapshot: str | int | None = None, read_only: bool = False) -> RemoteVolume:

@@ -68,6 +68,8 @@ class StoreOptions:
         those files as they are (since API 1.5, as is the next one).
     :param log_torn: the store calls it when it is being opened, before it overwrites a last record that is not intact.
         That record may have been acknowledged, so core prefers the replicas of other nodes.
+    :param has_marks: objects had writes in flight shortly before the node ended, so core will ask for
+        ``ChecksummedStore.take_last_writes`` even if the store has nothing to replay (since API 1.6).
     """
 
     disks: tuple[str, ...]
@@ -82,6 +84,7 @@ class StoreOptions:
     saved_checksums: Callable[[ShardKey, int | None, bytes | None], array[int] | None] | None = None
     before_loss: Callable[[str], None] | None = None
     log_torn: Callable[[], None] | None = None
+    has_marks: bool = False
 
 
 class Verified(NamedTuple):

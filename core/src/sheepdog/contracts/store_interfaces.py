@@ -10,9 +10,10 @@ from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
-from sheepdog.contracts.store import Buffer, ObjectStore
+from sheepdog.contracts.store import Buffer, ObjectStore, Verified
 from sheepdog.errors import StoreDamaged
 from sheepdog.model.ids import ShardKey
 
@@ -287,6 +288,17 @@ class OrderedCommits(BlockSharing, SelfChecking):
         """Core replays its log inside this context. Those writes were acknowledged, so they may use the last space."""
 
 
+class LoggedWrite(NamedTuple):
+    """A write or discard of consecutive blocks, as the log of a ``ChecksummedStore`` has it."""
+
+    age: int
+    """0 if the log had to replay it. Otherwise it grows with the number of writes that have followed."""
+    first: int
+    """The number of the first block."""
+    sums: array[int]
+    """The checksum of each block."""
+
+
 class ChecksummedStore(OrderedCommits):
     """A store with its own block checksums and its own write log (since API 1.4).
 
@@ -323,6 +335,15 @@ class ChecksummedStore(OrderedCommits):
     @abstractmethod
     def read_unverified(self, key: ShardKey, epoch: int | None, buffer: memoryview, *, offset_bytes: int) -> int:
         """As ``read_into``, or as ``read_stale_into`` with an epoch, but it also returns corrupt blocks."""
+
+    def read_verified(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> Verified:
+        """As ``read_into``, and it also says whether each block had a checksum (since API 1.6).
+
+        Core reads for guests with it, so a store should override it to look the checksums up only once.
+        """
+        vouched = partial(self.vouched, key, offset_bytes=offset_bytes, length_bytes=len(buffer))
+        before = vouched()
+        return Verified(self.read_into(key, buffer, offset_bytes=offset_bytes), before and vouched())
 
     @abstractmethod
     def unknown_keys(self) -> Iterator[ShardKey]:
@@ -367,6 +388,13 @@ class ChecksummedStore(OrderedCommits):
     @abstractmethod
     def unmarked(self) -> Set[int]:
         """The objects that core must mark at the start: see ``cover_marks``. It includes interrupted changes."""
+
+    def take_last_writes(self) -> Mapping[int, Sequence[LoggedWrite]]:
+        """By oid, the last writes before a crash, the oldest first (since API 1.6). The store may then forget them.
+
+        With them, core tells which of two different blocks is the newer one. It never waits.
+        """
+        return {}
 
     def keep(self, key: ShardKey, data: Buffer, offset: int) -> bool:
         """Lets the write that was just made to this replica survive the process, without a flush (since API 1.5).

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sheepdog.errors import ConfigError, RequestError, SheepdogError, VdiLocked
-from sheepdog.wire.results import Result, error_for
+from sheepdog.wire.results import Result, typed_error
 
 OLDER = "the sheep is older than this program; update it first"
 
@@ -95,6 +95,6 @@ _BY_RESULT: dict[int, type[RequestError]] = {
 def typed(refusal: SheepdogError) -> SheepdogError:
     """Returns the error of the class that the result code stands for, with the same message."""
     kind = _BY_RESULT.get(refusal.result)
-    error = error_for(refusal.result, str(refusal)) if kind is None else kind(str(refusal))
+    error = typed_error(refusal) if kind is None else kind(str(refusal))
     error.unwritten = refusal.unwritten
     return error

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 NAMED_MAX = 5
+IF_LOST = "for what is lost for good, see docs/faults.md#hosts-that-are-away"
+"""Takes the place of every advice to give up a disk or a host, while that may lose data."""
 
 
 class Absentee(NamedTuple):
@@ -17,13 +19,6 @@ class Absentee(NamedTuple):
 
     def __str__(self) -> str:
         return f"the disk {self.disk} of {self.node}" if self.disk else self.node
-
-    @property
-    def remedy(self) -> str:
-        """The command that ends the wait for it."""
-        if self.is_aside:
-            return f"dog cluster sick-hosts --serve {self.node}"
-        return f"dog node md unplug -a {self.node} {self.disk}" if self.disk else f"dog node remove --lost {self.node}"
 
 
 def _named(things: Sequence[object]) -> str:
@@ -41,10 +36,8 @@ def waiting_findings(answers: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str
     waits = [(volume, its) for health in answers for volume, its in health.get("guests_wait", {}).items()]
     if absentees := sorted({Absentee(*one) for _, its in waits for one in its}):
         volumes = sorted({volume for volume, _ in waits})
-        lost = [one.remedy for one in absentees if not one.is_aside][:NAMED_MAX]
-        aside = [one.remedy for one in absentees if one.is_aside][:NAMED_MAX]
-        advice = [f"'{remedy}' makes that host serve now" for remedy in aside]
-        if lost:
-            give_up = " or ".join(f"'{remedy}'" for remedy in lost)
-            advice.insert(0, f"bring them back; {give_up} gives one up, and guests then get errors for what is lost")
+        aside = [one.node for one in absentees if one.is_aside]
+        advice = [f"'dog cluster sick-hosts --serve {node}' makes that host serve now" for node in aside[:NAMED_MAX]]
+        if len(aside) < len(absentees):
+            advice.insert(0, f"bring them back; {IF_LOST}")
         yield f"guests of {_named(volumes)} wait for data on {_named(absentees)}", "; ".join(advice)

@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from sheepdog.model.absentees import IF_LOST
+from sheepdog.model.drives import hardware_of
 from sheepdog.model.hosts import host_of
 
 
@@ -22,22 +24,28 @@ def awaited_disks(health: Mapping[str, Any], answers: Mapping[str, Mapping[str, 
 
 
 def lacking_findings(
-    answers: Mapping[str, Mapping[str, Any]], waits: Mapping[str, float], duration: Callable[[float], str]
+    answers: Mapping[str, Mapping[str, Any]],
+    waits: Mapping[str, float],
+    duration: Callable[[float], str],
+    *,
+    needed: bool,
 ) -> Iterator[tuple[str, str]]:  # Any: as HEALTH says
     """The finding and the advice for each of these nodes.
 
     :param waits: for how many more seconds the cluster postpones the rebuild of a node's data.
     :param duration: words for a number of seconds.
+    :param needed: their disks may have data that no other disk has.
     """
     for name in sorted(lacking_nodes(answers)):
         health = answers[name]
         text = f"{name} stores nothing, because it has {'lost disks' if health['failed'] else 'no disk in use'}"
         advice = f"dog node md plug PATH -a {name}"
         if health["failed"]:
-            advice = "the node takes a disk that comes back into use by itself; replace one that is dead"
+            advice = "the node takes a disk that comes back into use by itself"
+            advice += "" if needed else "; replace one that is dead"
         if (left_s := health["lacks_disks"]) is not None:
             text += f"; it waits {duration(left_s)} more before it continues with its other disks"
-            advice += f", or end the wait: dog node md unplug PATH -a {name}"
+            advice += "" if needed else f", or end the wait: dog node md unplug PATH -a {name}"
         elif name in waits:
             text += f"; the cluster waits {duration(max(waits[name], 0))} more before it rebuilds its data"
             advice += f"; 'dog node maintenance {name} off' starts the rebuild now"
@@ -52,3 +60,15 @@ def unit_notices(answers: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str
     for host, unit, config in sorted(units):
         text = f"{host}: the unit {unit} is outdated, so the node may not outlive a data disk or get a late one"
         yield text, f"on that host: sheep update-service --config {shlex.quote(config)}, and restart the service"
+
+
+def failed_disks(name: str, health: Mapping[str, Any], *, needed: bool) -> Iterator[tuple[str, str]]:  # Any: as above
+    """The finding and the advice for each disk that the node has taken out. ``needed``: as in ``lacking_findings``."""
+    hardware = hardware_of(health)
+    for path, reason in health["failed"].items():
+        text = f"{name}: disk {path} was removed: {reason}"
+        text += f"; it was {hardware[path]}" if path in hardware else ""
+        advice = f"put in a new drive, then on that host: dog node md replace {shlex.quote(path)} NEW"
+        if needed:
+            advice = f"it may have the only copy of data, so check its cable and its mount; {IF_LOST}"
+        yield text, advice

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,14 +10,14 @@ from os import fsdecode
 from statistics import median_high
 from typing import Any, NamedTuple
 
-from sheepdog.model.absentees import waiting_findings
+from sheepdog.model.absentees import IF_LOST, waiting_findings
 from sheepdog.model.census import Census
 from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
-from sheepdog.model.disk_health import awaited_disks, lacking_findings, lacking_nodes, unit_notices
+from sheepdog.model.disk_health import awaited_disks, failed_disks, lacking_findings, lacking_nodes, unit_notices
 from sheepdog.model.drives import hardware_of
 from sheepdog.model.electorate import Electorate
-from sheepdog.model.host_health import quorum_finding, refused_hosts, shared_zones, waiting_advice
+from sheepdog.model.host_health import drain_notices, quorum_finding, refused_hosts, shared_zones, waiting_advice
 from sheepdog.model.hosts import host_of
 from sheepdog.model.jobs import RUNNING, job_findings
 from sheepdog.model.path_health import path_findings
@@ -95,7 +94,7 @@ def outline(problems: Sequence[Problem]) -> list[Finding]:
 class AbsentVdi(NamedTuple):
     """What the cluster knows about a volume whose inode cannot be read. The name is empty if it was deleted.
 
-    ``state`` is ``unavailable`` while one of the absent nodes in ``away`` may bring it back, otherwise ``lost``.
+    ``state`` is ``unavailable`` while one of the nodes or disks in ``away`` may bring it back, otherwise ``lost``.
     """
 
     vid: int
@@ -278,7 +277,8 @@ def _status(facts: Facts) -> Iterator[Problem]:
     outside = DEGRADED if running else BROKEN
     if _lacks_quorum(facts):
         raft = any(health.get("driver_name") == "raft" for _, health in _answers(facts))
-        yield Cause(BROKEN, "waiting", *quorum_finding(down_nodes(facts.members), raft=raft))
+        abstaining = sorted(name for name, health in _answers(facts) if health.get("abstains"))
+        yield Cause(BROKEN, "waiting", *quorum_finding(down_nodes(facts.members), abstaining, raft=raft))
         return
     # An admitted member knows which nodes the cluster waits for. A joining node knows only its own past epochs.
     for name, health in sorted(_answers(facts), key=lambda answer: not answer[1].get("admitted", True)):
@@ -291,7 +291,7 @@ def _status(facts: Facts) -> Iterator[Problem]:
             advice = "check the network and the firewalls; the node rejoins automatically"
             yield Problem(outside, "outside", text, advice)
         elif not running and (disks := awaited_disks(health, dict(_answers(facts)))):
-            advice = "bring them back; 'dog node md unplug' gives a disk up, with the data that only it has"
+            advice = f"bring them back; {IF_LOST}"
             if "in_s" in (resume := health.get("resume", {})):
                 advice = waiting_advice(resume)
             elif "obstacle" in resume:
@@ -409,11 +409,25 @@ def missed(facts: Facts) -> list[tuple[str, int]]:
     return [one for one in facts.gone if one[0] not in removed]
 
 
+def _lacks_data(facts: Facts) -> bool:
+    """Whether a disk or host that is away may have the only copy of data. No advice gives one up then."""
+    return bool(
+        not serving(facts.members)
+        or facts.unread
+        or (facts.census is not None and facts.census.objects.unreadable)
+        or any(health.get("guests_wait") for _, health in _answers(facts))
+    )
+
+
+def _if_lost(facts: Facts, name: str) -> str:
+    return IF_LOST if _lacks_data(facts) else f"if it is permanently lost: dog node remove --lost {name}"
+
+
 def _gone(facts: Facts) -> Iterator[Problem]:
     expected = _maintenance(facts).keys() | _waits(facts).keys()
     for name, when in [one for one in missed(facts) if one[0] not in expected][:NAMED_MAX]:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
-        advice = f"restart it; if it is permanently lost: dog node remove --lost {name}"
+        advice = f"restart it; {_if_lost(facts, name)}"
         yield _down(facts, name)(HEALTHY, "gone", f"{name} has been down since {since}", advice)
 
 
@@ -429,7 +443,7 @@ def _absent(facts: Facts) -> set[str]:
 def _volumes(facts: Facts) -> Iterator[Problem]:
     yield from (Problem(BROKEN, "unavailable", *one) for one in waiting_findings(dict(_answers(facts)).values()))
     for state, advice in (
-        ("unavailable", "start the nodes that are down: {away}"),
+        ("unavailable", "bring back {away}"),
         ("lost", "restore it from a backup, or delete it"),
     ):
         vdis = [vdi for vdi in facts.unread if vdi.state == state]
@@ -474,6 +488,9 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         if any(state["disabled"] for state in states):
             text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"
             yield Problem(DEGRADED, "missing", text, advice)
+        elif gaps := sorted(health["gap"] for _, health in _answers(facts) if health.get("gap")):
+            text = f"recovery waits for an absent disk or host, because {gaps[0]}"
+            yield Consequence(DEGRADED, "missing", text, "bring back the absent disks and hosts")
         else:
             advice = "start the nodes that are down; 'dog cluster check' names the volumes"
             yield Consequence(DEGRADED, "missing", "some objects are missing, and no member has them", advice)
@@ -504,7 +521,7 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
         if name in waits:
             why = "is down for maintenance" if name in maintenance else "is down"
             text = f"{name} {why}, and the cluster waits {left} more before it rebuilds its data"
-            advice = f"start it; {off} starts the rebuild now; if it is permanently lost: dog node remove --lost {name}"
+            advice = f"start it; {off} starts the rebuild now; {_if_lost(facts, name)}"
             yield _down(facts, name)(DEGRADED, "absent", text, advice)
         else:
             text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
@@ -513,24 +530,16 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
 
 def _lacking(facts: Facts) -> Iterator[Problem]:
     severity = DEGRADED if serving(facts.members) else BROKEN
-    for text, advice in lacking_findings(dict(_answers(facts)), _waits(facts), duration_text):
+    for text, advice in lacking_findings(
+        dict(_answers(facts)), _waits(facts), duration_text, needed=_lacks_data(facts)
+    ):
         yield Cause(severity, "disk", text, advice)
     for text, advice in unit_notices(dict(_answers(facts))):
         yield Problem(HEALTHY, "service", text, advice)
 
 
 def _drains(facts: Facts) -> Iterator[Problem]:
-    for name, health in _answers(facts):
-        cancel = f"'dog node drain --cancel {name}'"
-        text, advice = {
-            "running": ("is being drained", "'dog cluster jobs' shows the progress"),
-            "done": ("is drained, and stores nothing", f"'dog node remove {name}' removes it; {cancel} fills it again"),
-            "suspended": ("is to be drained, but too few other zones are left", "start the nodes that are down"),
-        }.get(health.get("drain", ""), ("", ""))
-        if text:
-            yield Problem(HEALTHY, "drain", f"{name} {text}", advice)
-        if path := health.get("draining_disk"):
-            yield Problem(HEALTHY, "drain", f"{name}: disk {path} is being drained", "the node unplugs it afterwards")
+    return (Problem(HEALTHY, "drain", *finding) for finding in drain_notices(dict(_answers(facts))))
 
 
 def _classes(facts: Facts) -> Iterator[Problem]:
@@ -570,11 +579,7 @@ def duration_text(seconds: float) -> str:
 def _disks(facts: Facts) -> Iterator[Problem]:
     for name, health in _answers(facts):
         hardware = hardware_of(health)
-        for path, reason in health["failed"].items():
-            text = f"{name}: disk {path} was removed: {reason}"
-            text += f"; it was {hardware[path]}" if path in hardware else ""
-            advice = f"put in a new drive, then on that host: dog node md replace {shlex.quote(path)} NEW"
-            yield Problem(DEGRADED, "disk", text, advice)
+        yield from (Problem(DEGRADED, "disk", *one) for one in failed_disks(name, health, needed=_lacks_data(facts)))
         for path, (size, free) in health["disks"].items():
             if free * 100 < size * FREE_PERCENT_MIN:
                 its = health.get("disk_classes", {}).get(path)

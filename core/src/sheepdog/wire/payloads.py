@@ -433,6 +433,26 @@ def unpack_text(body: Buffer) -> str:
     return cut_name(bytes(body)).decode("utf-8", "surrogateescape")
 
 
+class GivingUp(IntEnum):
+    """What MD_PLUG and MD_UNPLUG do about data that only their disks may have. It follows the name of the class."""
+
+    REFUSE = 0
+    FORCE = 1
+    ASK = 2  # changes nothing, and only answers whether the request would be refused
+
+    def after(self, disk_class: bytes) -> bytes:
+        """The variant of the request."""
+        return disk_class.ljust(_GIVING_UP_AT, b"\0") + bytes([self])
+
+    @classmethod
+    def unpack(cls, variant: bytes) -> GivingUp:
+        """An unknown value counts as ``REFUSE``."""
+        return next((one for one in cls if variant[_GIVING_UP_AT:][:1] == bytes([one])), cls.REFUSE)
+
+
+_GIVING_UP_AT = 16
+
+
 def pack_paths(paths: Iterable[str]) -> bytes:
     """MD_PLUG and MD_UNPLUG: paths with commas between them."""
     return pack_text(",".join(paths))

@@ -114,6 +114,14 @@ LACKS_DATA: frozenset[int] = frozenset({Result.EIO, Result.NO_OBJ, Result.VDI_RE
 """The results of a request for which too few of an object's nodes are there, among other causes."""
 
 
+def typed_error(error: errors.SheepdogError) -> errors.SheepdogError:
+    """The same error in the class of its result code, or as ``ObjectAbsent`` if it names hosts that are away."""
+    is_absent = error.absent and error.result in (Result.EIO, Result.NO_OBJ, Result.VDI_READ)
+    typed = errors.ObjectAbsent(str(error)) if is_absent else error_for(error.result, str(error))
+    typed.absent, typed.objects, typed.unwritten = error.absent, error.objects, error.unwritten
+    return typed
+
+
 def error_for(code: int, message: str = "") -> errors.SheepdogError:
     """The error that a result code stands for; its ``result`` is ``code``.
 
